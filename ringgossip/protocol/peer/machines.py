@@ -85,7 +85,8 @@ from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions, Substitution
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
-from ringgossip.protocol.replicas.redundancy.repair import Pushes, Repair
+from ringgossip.protocol.replicas.redundancy.pushes import Pushes
+from ringgossip.protocol.replicas.redundancy.repair import Repair
 from ringgossip.protocol.replicas.removal.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles

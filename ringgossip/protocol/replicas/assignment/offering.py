@@ -50,7 +50,7 @@ class Offering:
         self._catalog = rules.catalog
         self._membership = membership
         self._dialing = dialing
-        self._unsent = unsent
+        self._outbox = unsent
         self._rules = rules
         self._placement = placement
         self._wants = wants
@@ -107,7 +107,8 @@ class Offering:
         if insist:
             return drawn_order
         census = self._rules.census_beyond_keep(record)
-        if not census.releasing:
+        members_that_would_evict = census.releasing
+        if not members_that_would_evict:
             return drawn_order
         # Use a fixed order: the next cycle must choose the same node, which may still be downloading.
         return [member.peer for member in census.rank_holders(record.key.hash, record.origin, receivers)]
@@ -142,7 +143,7 @@ class Offering:
         Without `backup`, the peer keeps its copy like one that a user has requested there.
         """
         offer = Offer(entry_of(record), PRIORITIES.index(priority), asked=insist, rate=0, backup=backup)
-        return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
+        return self._outbox.say(peer, News((record.packed,))) + self._outbox.say(peer, offer)
 
     def offer_to_skipped(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the nodes that repair skips, because a caller waits for `copies`.
@@ -153,10 +154,12 @@ class Offering:
         """
         chosen = self._wants.holders_without_waiting(record)
         alive = self._placement.live_peers(member.peer for member in chosen if member.peer != self._me)
-        pullers = self._wants.pullers(record)
+        downloading_unasked = self._wants.pullers(record)
         untried = (peer for peer in alive if peer not in tried)
         skipped = [
-            peer for peer in untried if peer not in pullers or self._placement.is_spot(peer, record.kind)
+            peer
+            for peer in untried
+            if peer not in downloading_unasked or self._placement.is_spot(peer, record.kind)
         ]
         out: Out = []
         expected_copies = len(alive) - len(skipped)
@@ -182,7 +185,8 @@ class Offering:
             return []
         if self._has_copy_outside(record, author.zone):
             return []
-        if self._rules.plan(record.kind).interval == NEVER or not self._placement.is_responsible_for(record):
+        is_kind_repaired = self._rules.plan(record.kind).interval != NEVER
+        if not is_kind_repaired or not self._placement.is_responsible_for(record):
             return []
         if self._rules.census_of(record).is_confined(author.zone):
             return []  # Spares a cluster with one zone the search below, for every version in every cycle.

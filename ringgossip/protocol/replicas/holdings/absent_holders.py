@@ -131,7 +131,7 @@ class AbsentHolders:
     ) -> list[PeerId]:
         """Return the absent holders to wait for, one for each disk, the most recently lost first.
 
-        The absent ones are among `awaited_holders`, or were reported by other members. The living disks among
+        The absent ones are among `holders`, or were reported by other members. The living disks among
         `up_to_date` decide for how many we can wait, by the module's table.
         """
         short_key = _short_key(record.key.hash)
@@ -421,9 +421,10 @@ class _AllowedLag:
         """Return the lowest sequence that is still up to date, if `record` is the current version.
 
         A database was at version 40 when the previous period began, and is at 55 now: the result is 40. A
-        file that does not grow (its kind is not `live`), such as a model, may not lag at all.
+        file that does not grow, such as a model, may not lag at all.
         """
-        if not KINDS[record.kind].live:
+        is_growing_file = KINDS[record.kind].live
+        if not is_growing_file:
             return record.sequence
         oldest = self._at_previous_period_start.get(record.key)
         if oldest is None:  # It did not grow in the previous period.

@@ -35,9 +35,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 
-SUPERSEDED: Final = (
-    "superseded"  # the one result of `EndedVersions.end_reason` that is not a value of `Unlisted`
-)
+# The one result of `EndedVersions.end_reason` that is not a value of `Unlisted`.
+SUPERSEDED: Final = "superseded"
 
 
 class EndedVersions:
@@ -81,7 +80,8 @@ class EndedVersions:
         is_finished_file = not KINDS[record.kind].live
         if is_finished_file and not record.life.offloaded:
             return SUPERSEDED
-        if record.sequence <= newest.life.since:
+        last_ended_sequence = newest.life.since
+        if record.sequence <= last_ended_sequence:
             return Unlisted.WITHDRAWN
         return ""
 
@@ -118,7 +118,7 @@ class EndedVersions:
         version ages from its own publication. Otherwise all versions of one file age together,
         from the publication of the last of them that we hold.
 
-        An outlived version may be removed although its name is listed (`Cause.OUTLIVED`). This node neither
+        Such a version may be removed although its name is listed (`Cause.OUTLIVED`). This node neither
         offers it to other nodes nor accepts an offer of it.
         """
         newest = self._catalog.get(record.key)
@@ -175,7 +175,8 @@ class EndedVersions:
             return Unlisted.NO
         if self._flags.is_pinned(extract.key) or self._flags.is_pinned(source.key):
             return Unlisted.NO
-        if source.sequence <= newest.life.since:
+        last_ended_sequence = newest.life.since
+        if source.sequence <= last_ended_sequence:
             return Unlisted.WITHDRAWN
         if self._catalog.is_renamed(newest):
             return Unlisted.NO

@@ -34,6 +34,7 @@ from ringgossip.protocol.replicas.holdings.claims import Claim, blocking
 MAX_SUPERSEDED = 2  # versions of one artifact that stay only because peers are downloading them
 LEASE_SECONDS = 600.0  # seconds for which an older version stays after a request for it
 _RECHECK_INTERVAL = 5.0  # seconds until we try again to drop a version that the guard has kept
+_AT_ONCE = 0.0  # a time in the past, which makes a check due immediately
 
 
 def _newest_first(records: Iterable[Record]) -> list[Record]:
@@ -176,7 +177,7 @@ class Versions:
         self._to_check: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
         self._requested: set[Record] = set()  # leased for a program, and not only for replication
-        self._to_keep: dict[ArtifactKey, Record] = {}  # see `keep_when_superseded`
+        self._future_predecessors: dict[ArtifactKey, Record] = {}  # see `keep_when_superseded`
         self._relied_on: dict[Record, int] = {}  # predecessor -> the last sequence given to `rely_on`
         self._check_at = NEVER
 
@@ -189,7 +190,7 @@ class Versions:
                 self._visible[record.key] = record
         for record in holdings:
             if self._visible[record.key] is not record:
-                self._add_older(record, is_predecessor=record not in history, now=0.0)
+                self._add_older(record, is_predecessor=record not in history, now=_AT_ONCE)
 
     def visible(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete version held."""
@@ -267,12 +268,12 @@ class Versions:
 
     def keep_when_superseded(self, record: Record) -> None:
         """Make a version a predecessor when any other replaces it: some of its games were deleted since."""
-        self._to_keep[record.key] = record
+        self._future_predecessors[record.key] = record
 
     def cancel_keeping(self, record: Record) -> None:
         """Undo `keep_when_superseded`."""
         if self.is_kept_when_superseded(record):
-            del self._to_keep[record.key]
+            del self._future_predecessors[record.key]
 
     def rely_on(self, predecessor: Record, visible: Record) -> None:
         """Note that `visible` will not be kept, as `predecessor` has the games that its successor deletes."""
@@ -298,7 +299,7 @@ class Versions:
 
     def is_kept_when_superseded(self, record: Record) -> bool:
         """Return whether `keep_when_superseded` applies to a version."""
-        return self._to_keep.get(record.key) == record
+        return self._future_predecessors.get(record.key) == record
 
     def expect_predecessor(self, record: Record, is_expected: bool = True) -> None:
         """Keep a version as a predecessor when it arrives, also if a newer one is already here."""
@@ -422,7 +423,8 @@ class Versions:
 
     def _can_undo_to(self, older: Record, visible: Record) -> bool:
         """Return whether `older` is a replica that has not ended, with other content than `visible`."""
-        if self.is_ours(older) or older.sequence <= visible.life.since:
+        has_ended = older.sequence <= visible.life.since
+        if has_ended or self.is_ours(older):
             return False
         return content_id(older) != content_id(visible)
 
@@ -553,7 +555,7 @@ class Versions:
         self._visible[record.key] = record
         self._remove_older(record)
         if old_visible is not None and self.is_kept_when_superseded(old_visible):
-            del self._to_keep[record.key]
+            del self._future_predecessors[record.key]
         if record in self._inventory.as_predecessors:
             self.keep_when_superseded(record)
 
@@ -604,7 +606,7 @@ class Versions:
         if self._visible.get(key) == record:
             del self._visible[key]
             claim = Claim.NONE if let_go else Claim.ONLY_ONE_LEFT
-            self._set_superseded_claim(key, claim, now=0.0)  # With time 0, any check is due at once.
+            self._set_superseded_claim(key, claim, now=_AT_ONCE)
 
     def drop_superseded(self, now: float, may_go: Callable[[Record, float], bool]) -> list[Record]:
         """Stop holding the versions that no claim keeps, and return them.

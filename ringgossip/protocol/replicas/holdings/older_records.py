@@ -40,7 +40,7 @@ class OlderRecords:
         self._cache_size = 0  # the number of records in `_cache`
         # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
         # it in their later records.
-        self._ended_at: dict[ArtifactKey, int] = {}
+        self._withdrawal_sequences: dict[ArtifactKey, int] = {}
 
     def known_records(self, key: ArtifactKey) -> dict[bytes, Record]:
         """Return the verified records of an artifact's history, by entry."""
@@ -78,30 +78,33 @@ class OlderRecords:
 
     def last_ended_sequence(self, newest: Record) -> int:
         """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
-        return max(newest.life.since, self._ended_at.get(newest.key, 0))
+        stated_by_author = newest.life.since
+        seen_here = self._withdrawal_sequences.get(newest.key, 0)
+        return max(stated_by_author, seen_here)
 
     # --- the cache ----------------------------------------------------------------------------------
 
     def on_record_replaced(self, before: Record, record: Record) -> None:
-        """Cache the record `before`, which the catalog has just replaced with `record`.
-
-        Drop the artifact's cached records instead if `record` withdraws the name and keeps no history, or if
-        `before` had withdrawn the name. A withdrawal that only reports a rename drops nothing.
-        """
+        """Update the cache after the catalog has replaced `before` with `record`."""
         if before.withdrawn:
-            self._note_withdrawal(before, record)
-        had_ended = before.withdrawn and not before.life.renamed
-        if had_ended or _discards_history(record):
+            self._on_withdrawal_replaced(withdrawal=before, successor=record)
+        elif _discards_history(record):
             self._drop_from_cache(record.key)
-        elif not before.withdrawn:
+        else:
             self.add(before)
 
-    def _note_withdrawal(self, withdrawal: Record, successor: Record) -> None:
-        """Remember the sequence of a withdrawal if the record that follows it does not state it."""
-        self._ended_at.pop(successor.key, None)
-        omits_withdrawal = successor.life.since < withdrawal.sequence  # Its author runs an older release.
-        if omits_withdrawal and not withdrawal.life.renamed:
-            put_newest(self._ended_at, successor.key, withdrawal.sequence, MAX_CACHED)
+    def _on_withdrawal_replaced(self, withdrawal: Record, successor: Record) -> None:
+        """Forget the versions from before a withdrawal, unless it only reported that the file was renamed."""
+        key = successor.key
+        self._withdrawal_sequences.pop(key, None)
+        if withdrawal.life.renamed:
+            if _discards_history(successor):
+                self._drop_from_cache(key)
+            return
+        self._drop_from_cache(key)
+        stated_by_author = successor.life.since  # the sequence at which the name last ended
+        if stated_by_author < withdrawal.sequence:  # The author runs an older release.
+            put_newest(self._withdrawal_sequences, key, withdrawal.sequence, MAX_CACHED)
 
     def add(self, record: Record) -> None:
         """Add a record to the cache, and trim the cache.

@@ -63,7 +63,7 @@ class OlderVersionLookup:
         self._catalog = context.catalog
         self._membership = context.membership
         self._dialing = context.dialing
-        self._unsent = context.unsent
+        self._outbox = context.unsent
         self._wants = context.wants
         self._versions = context.versions
         self._replica_map = context.replica_map
@@ -85,7 +85,7 @@ class OlderVersionLookup:
         automatically in place of a newer version.
         """
         newest = self._catalog.get(key)
-        ended_at = 0 if newest is None else self._older_records.last_ended_sequence(newest)
+        last_ended_sequence = 0 if newest is None else self._older_records.last_ended_sequence(newest)
         held_here = self._versions.claimed_versions(key)
         other_holders = self._live_holders(key)
         newest_first = sorted(
@@ -93,7 +93,7 @@ class OlderVersionLookup:
         )
         versions = []
         for record in newest_first:
-            has_ended = record.sequence <= ended_at
+            has_ended = record.sequence <= last_ended_sequence
             holders = list(other_holders.get(entry_of(record), ()))
             if record in held_here:
                 holders.append(self._membership.me)
@@ -174,7 +174,7 @@ class OlderVersionLookup:
         self._due = min(self._due, query.retry_at)
         out: Out = []
         for peer, entries in wanted.items():
-            out += self._unsent.say(peer, VersionsWanted(b"".join(entries)))
+            out += self._outbox.say(peer, VersionsWanted(b"".join(entries)))
         return out
 
     def _peers_to_query(self, holders: list[PeerId], query: _Query) -> list[PeerId]:
@@ -275,9 +275,9 @@ class OlderVersionLookup:
         out: Out = []
         for peer in sources:
             if peer in self._membership.alive():
-                out += self._unsent.say(peer, News((record.packed,)))
+                out += self._outbox.say(peer, News((record.packed,)))
                 offer = Offer(entry_of(record), PRIORITIES.index("high"), asked=True, rate=0)
-                out += self._unsent.say(peer, offer)
+                out += self._outbox.say(peer, offer)
         return out
 
     # --- time -------------------------------------------------------------------------------------

@@ -159,7 +159,8 @@ class Placement:
     def _successor_in_next_save(self, record: Record) -> Record | None:
         """Return the visible version that replaced `record`, if `record` was saved along with other files."""
         visible = self._versions.visible(record.key)
-        if visible == record or not record.life.partners:
+        was_saved_alone = not record.life.partners
+        if visible == record or was_saved_alone:
             return None
         return visible
 
@@ -185,6 +186,10 @@ class Placement:
         our_domain = self._rules.myself().place
         members = self.known_members(self.live_peers(peers))
         return [member for member in members if not member.leaving and member.place != our_domain]
+
+    def count_staying_disks(self, peers: Iterable[PeerId]) -> int:
+        """Return the number of `staying_members` among these peers. Those that share a disk count once."""
+        return len({member.place for member in self.staying_members(peers)})
 
     def known_members(self, peers: Iterable[PeerId]) -> Iterator[Candidate]:
         """Look these peers up one by one, and skip the unknown ones."""
@@ -286,11 +291,9 @@ class Placement:
             return False
         if self._catalog.unlisted(newest):
             return False
-        holders = self.staying_members(
-            peer for peer in self._replica_map.holders_of_this_or_later(current) if peer != newest.signer
-        )
-        domains = {holder.place for holder in holders}
-        return len(domains) < self._rules.settings.copies_of(newest.kind)
+        holders = self._replica_map.holders_of_this_or_later(current)
+        replicas = self.count_staying_disks(peer for peer in holders if peer != newest.signer)
+        return replicas < self._rules.settings.copies_of(newest.kind)
 
     def held_version(self, entry: bytes) -> Record | None:
         """Return our own visible copy of the version that an entry names, or of a later one."""
@@ -421,7 +424,8 @@ class Placement:
 
         Repair then skips the *spots*: the ephemeral nodes that would hold such a file only as a backup.
         """
-        if not KINDS[record.kind].live:
+        is_growing_file = KINDS[record.kind].live
+        if not is_growing_file:
             return False
         live_holders = self.live_peers(self._holders_of_current(record))
         return any(map(self.is_lasting, live_holders))

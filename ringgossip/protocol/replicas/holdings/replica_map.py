@@ -34,7 +34,7 @@ from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, S
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message
 
-ENTRY_BYTES = 72  # bytes
+ENTRY_BYTES = 72
 DIGEST_BYTES = 16
 ENTRIES_PER_MESSAGE = 1000  # entries in one message: 72 kB
 _PAGE = 2 * ENTRIES_PER_MESSAGE  # entries of a full list that we send for one request
@@ -125,7 +125,9 @@ class ReplicaMap:
         self._holder_bits: dict[bytes, int] = {}  # version entry -> bit set of the peers that hold it
         self._by_key: dict[bytes, list[bytes]] = {}  # key hash -> its entries in `_holder_bits`
         self._linked: dict[PeerId, float] = {}  # peer -> when to send the next digest
-        self._first_digest_at: float | None = NEVER  # the cached minimum of `_linked`; None if it is stale
+        self._cached_next_digest_at: float | None = (
+            NEVER  # the cached minimum of `_linked`; None if it is stale
+        )
         self._own: dict[bytes, None] = {}  # the versions that this peer holds, as `entry_of` encodes them
         self._own_xor = 0
         self._batch: dict[bytes, list[PeerId]] = {}  # changed entry to announce -> peers already notified
@@ -226,7 +228,7 @@ class ReplicaMap:
             deferred[entry] = None
         if latest < self._linked[peer]:
             self._linked[peer] = latest
-            self._first_digest_at = None
+            self._cached_next_digest_at = None
 
     def send_deferred(self, peer: PeerId) -> Out:
         """Send a peer the announcements that were deferred for it."""
@@ -268,7 +270,7 @@ class ReplicaMap:
             out += self.send_deferred(peer)
             out += [Send(peer, update, LINK) for update in updates]
             self._linked[peer] = next_digest_at
-        self._first_digest_at = None
+        self._cached_next_digest_at = None
         return out
 
     def _update_message(self, entries: list[bytes], *, with_digest: bool = False) -> Holding:
@@ -285,14 +287,14 @@ class ReplicaMap:
         """Send our digest to a newly linked peer."""
         out = self.send_updates(now)
         self._linked[peer] = now + jittered(self._interval, self._rng)
-        self._first_digest_at = None
+        self._cached_next_digest_at = None
         return [*out, self._send_digest(peer)]
 
     def on_link_broken(self, peer: PeerId) -> None:
         """Stop announcing to a peer. Its holdings stay in the map."""
         self._linked.pop(peer, None)
         self._deferred.pop(peer, None)
-        self._first_digest_at = None
+        self._cached_next_digest_at = None
         book = self._books.get(peer)
         if book is not None:
             book.abandon_lists()
@@ -317,18 +319,18 @@ class ReplicaMap:
             if now + _DIGEST_SLACK >= due:
                 self._linked[peer] = now + self._backoff.delay(self._backoff.failures, self._rng)
                 out += [*self.send_deferred(peer), self._send_digest(peer)]
-        self._first_digest_at = None
+        self._cached_next_digest_at = None
         return out
 
     def _next_digest_at(self) -> float:
-        if self._first_digest_at is None:
-            self._first_digest_at = min(self._linked.values(), default=NEVER)
-        return self._first_digest_at
+        if self._cached_next_digest_at is None:
+            self._cached_next_digest_at = min(self._linked.values(), default=NEVER)
+        return self._cached_next_digest_at
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         # This runs after every input, so it avoids function calls.
-        digest_at = self._first_digest_at
+        digest_at = self._cached_next_digest_at
         if digest_at is None:
             digest_at = self._next_digest_at()
         return digest_at if digest_at < self._batch_at else self._batch_at

@@ -104,7 +104,7 @@ class SharedStorage:
         self._unreadable: dict[ArtifactKey, _Wait] = {}  # versions whose lookups fail
         self._awaited: dict[ArtifactKey, _Wait] = {}  # versions that are not on the shared disk yet
         # Versions that we download ourselves instead of using the shared disk: artifact -> sequence.
-        self._given_up: dict[ArtifactKey, int] = {}
+        self._to_download_instead: dict[ArtifactKey, int] = {}
         self._scan: Iterator[Record] | None = None
         self._scan_at = context.started_at + _SCAN_DELAY
 
@@ -186,7 +186,7 @@ class SharedStorage:
         That is so once we have given up on the disk. If a user `asked` for the version, one failed lookup is
         enough.
         """
-        if self._given_up.get(record.key) == record.sequence:
+        if self._to_download_instead.get(record.key) == record.sequence:
             return True
         if not asked:
             return False
@@ -248,7 +248,7 @@ class SharedStorage:
 
     def _clear_failures(self, key: ArtifactKey) -> None:
         """Clear the recorded failures and timeouts of an artifact."""
-        for table in (self._unreadable, self._awaited, self._given_up):
+        for table in (self._unreadable, self._awaited, self._to_download_instead):
             table.pop(key, None)
 
     def _start_lookups(self, now: float) -> Out:
@@ -326,16 +326,16 @@ class SharedStorage:
             return out
         unreadable_for = self._track_wait(self._unreadable, record, now)
         if unreadable_for >= _NFS_CACHE_SECONDS:
-            out += self._give_up(record)
+            out += self._download_instead(record)
         # If a user requested it, fall back to downloading it.
         is_requested = record.key in self._requested and self._catalog.get(record.key) == record
         if is_requested:
             del self._requested[record.key]
         return [*out, UnreadableHere(record, lookup.mate, reason, is_requested)]
 
-    def _give_up(self, record: Record) -> Out:
+    def _download_instead(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
-        self._given_up[record.key] = record.sequence
+        self._to_download_instead[record.key] = record.sequence
         if not self._wants.our_verdict(record):
             return []
         return [WantChanged(record, wanted=True, code="")]
@@ -395,16 +395,16 @@ class SharedStorage:
                 self._scan = None
                 self._scan_at = self._next_scan_time(now)
                 return out
-            out += self._look_up_or_give_up(record, now)
+            out += self._look_up_or_download(record, now)
         self._scan_at = now + self._settings.scan_pause
         return out
 
-    def _look_up_or_give_up(self, record: Record, now: float) -> Out:
+    def _look_up_or_download(self, record: Record, now: float) -> Out:
         """Queue a lookup of a version, unless the group has failed to download it in time."""
         if self.group_holder(record) is None:
             has_timed_out = self._wait_for_group(record, now)
             if has_timed_out:
-                return self._give_up(record)
+                return self._download_instead(record)
         return self._queue_lookup(record, now)
 
     def _next_scan_time(self, now: float) -> float:

@@ -91,10 +91,10 @@ class UnsentVersions:
         """Return whether a version is listed, and the bucket or another live node is due to get it."""
         if self._context.catalog.is_unlisted(record.key):
             return False
-        pullers = self._placement.live_peers(self._wants.pullers(record))
+        chosen_holders = self._placement.live_peers(self._wants.pullers(record))
         if self._placement.bucket.takes(record.kind):
             return True
-        return any(peer != self._context.me for peer in pullers)
+        return any(peer != self._context.me for peer in chosen_holders)
 
     def on_version_published(self, record: Record, now: float) -> None:
         """Track a new version of ours as unsent since `now`."""
@@ -144,9 +144,8 @@ class UnsentVersions:
         """
         if self._context.versions.is_predecessor(record):
             return bool(self._placement.other_holders(record) or self._placement.bucket_evidence(record))
-        return bool(self._context.replica_map.holders_of_this_or_later(record)) or self._placement.bucket.has(
-            record
-        )
+        holders = self._context.replica_map.holders_of_this_or_later(record)
+        return bool(holders) or self._placement.bucket.has(record)
 
     def unsent_since(self) -> dict[ArtifactKey, float]:
         """Return the time of the oldest unsent change of each listed artifact that should have copies."""

@@ -1,8 +1,8 @@
 """Decide when this node takes a backup copy, and when it removes one.
 
 Say that `copies` is 2, but only the trainer wants a database. A second node then holds it, although nothing
-there reads it. That is a *backup copy*. A node takes one if the placement rules have *chosen* it as a holder
-(`Wants.pullers`), or if another node offers it the copy. A version that other authors have outranked
+there reads it. That is a *backup copy*. A node takes one if the placement rules have chosen it as a holder,
+or if another node offers it the copy. A version that other authors have outranked
 (`policy/ranking.py`) becomes a backup copy too.
 
 The machine's own work comes first:
@@ -46,6 +46,11 @@ _MAX_COOLDOWNS: Final = 10_000
 # of a growing file, but not the next save of a model.
 _COOLDOWN: Final = 86400.0
 
+# Groups of claims, which are our reasons to keep a version.
+_KEPT_AS_OLDER_VERSION: Final = Claim.LAST_VERSIONS | Claim.PREDECESSOR
+_KEPT_FOR_ITSELF: Final = Claim.NEWEST | Claim.PREDECESSOR
+_KEPT_ALONG_WITH_NEWEST: Final = Claim.LAST_VERSIONS | Claim.LEASED
+
 
 class _SurplusRemoval(NamedTuple):
     """The last version of an artifact that we removed as a surplus."""
@@ -65,8 +70,9 @@ class BackupCopies:
         self._versions = context.versions
         self._guard = guard
         self._eviction = eviction
+        wait_for_members = context.settings.replicas.first_choice  # seconds
         # When to check next whether all members have reported their holdings; NEVER once that wait is over.
-        self._learn_at = context.started_at + context.settings.replicas.first_choice
+        self._learn_at = context.started_at + wait_for_members
         self._learn_until = context.started_at + _LEARNING_TIMEOUT
         self._unmeasured_bytes = 0  # bytes stored since the last reading of the disk
         self._smallest_refused: dict[str, int] = {}  # kind -> the fewest bytes for which we had no room
@@ -84,32 +90,38 @@ class BackupCopies:
         them. Otherwise `ask_for_room` decides.
         """
         is_learning = self._learn_at != NEVER
-        if is_learning and self._can_wait_for_holdings(record):
+        if is_learning and self._may_have_enough_copies(record):
             return No("not_wanted", f"{self._context.name} is still learning which copies exist")
         return self.ask_for_room(record)
 
-    def _can_wait_for_holdings(self, record: Record) -> bool:
+    def _may_have_enough_copies(self, record: Record) -> bool:
         """Return whether we lack an artifact that has a holder besides its author, or is outranked."""
         if self._versions.visible(record.key) is not None:
             return False
         holders = self._context.replica_map.latest_sequences(record.key.hash)
         if any(peer != record.signer for peer in holders):
             return True
-        return bool(self._rules.census_of(record).releasing)
+        return self._is_outranked(record)
+
+    def _is_outranked(self, record: Record) -> bool:
+        """Return whether some members prefer another author's version of this name."""
+        members_preferring_another = self._rules.census_of(record).releasing
+        return bool(members_preferring_another)
+
+    def _are_we_chosen(self, record: Record) -> bool:
+        """Return whether the placement rules make this node a holder of a version."""
+        chosen_holders = self._wants.pullers(record)
+        return self._context.me in chosen_holders
 
     def ask_for_room(self, record: Record) -> Verdict:
         """Decide whether the disk stays within its limits with a backup copy of this version.
 
-        Running downloads count as stored, and so does a wanted model that has found no room. A refusal is
-        noted, so that `on_disk_measured` has it reconsidered when there is room.
+        A refusal is noted, so that `on_disk_measured` has it reconsidered when there is room.
         """
         extra_bytes = self._extra_bytes(record)
         if extra_bytes == 0 or self._versions.is_leased(record):
             return YES
-        other_downloads = (pull for pull in self._context.transfer.pulls() if pull.record.key != record.key)
-        downloading_bytes = sum(self._extra_bytes(pull.record) for pull in other_downloads)
-        promised_bytes = self._unmeasured_bytes + downloading_bytes + self._needed_for_own_work()
-        if self._rules.fits(record.kind, promised_bytes + extra_bytes):
+        if self._rules.fits(record.kind, self._reserved_bytes(except_for=record.key) + extra_bytes):
             return YES
         smallest = self._smallest_refused.get(record.kind)
         if smallest is None or extra_bytes < smallest:
@@ -127,12 +139,10 @@ class BackupCopies:
         placement = self._context.placement
         if not self._demand.is_backup_copy(record):
             return False
-        is_chosen = self._context.me in self._wants.pullers(record)
-        if is_chosen:
+        if self._are_we_chosen(record):
             return False
         holders = (peer for peer, _ in placement.incumbents(record) if peer != record.signer)
-        other_disks = {holder.place for holder in placement.staying_members(holders)}
-        copies = len(other_disks) + len(self._wants.awaited_holders(record))
+        copies = placement.count_staying_disks(holders) + len(self._wants.awaited_holders(record))
         # Those copies may all be outdated, while a node that is shutting down hands us the latest version.
         is_version_held = bool(placement.staying_members(placement.other_holders(record)))
         return is_version_held and copies >= max(1, rules.settings.copies_of(record.kind))
@@ -141,6 +151,15 @@ class BackupCopies:
         """Return how much more space the artifact takes once this version is complete."""
         freed_bytes = sum(held.size for held in self._versions.replaced_by(record))
         return max(0, record.size - freed_bytes)
+
+    def _reserved_bytes(self, *, except_for: ArtifactKey) -> int:
+        """Return the space that the last reading of the disk shows as free, but no backup copy may take.
+
+        It is for downloads that have finished since or are running, and a wanted model that found no room.
+        """
+        other_downloads = (pull for pull in self._context.transfer.pulls() if pull.record.key != except_for)
+        downloading_bytes = sum(self._extra_bytes(pull.record) for pull in other_downloads)
+        return self._unmeasured_bytes + downloading_bytes + self._needed_for_own_work()
 
     def _needed_for_own_work(self) -> int:
         """Return the size of the largest wanted model whose download has failed on our disk."""
@@ -210,18 +229,16 @@ class BackupCopies:
         the store deletes those earlier.
         """
         self._stuck = []
-        # Also make room for the smallest backup copy that we refused, but only by removing ended artifacts.
-        smallest_refused = min(self._smallest_refused.values(), default=0)
-        if all(self._rules.fits(kind, needed + smallest_refused) for kind in KINDS):
+        refused_backup_bytes = min(self._smallest_refused.values(), default=0)
+        if all(self._rules.fits(kind, needed + refused_backup_bytes) for kind in KINDS):
             return []
         out: Out = []
         proposed = 0
         still_needed = needed  # after the removals proposed so far; negative if they free more than that
         for record in self._removal_candidates():
-            bytes_to_fit = still_needed
-            if self._context.catalog.is_unlisted(record.key):
-                bytes_to_fit += smallest_refused
-            if proposed == _BATCH or self._rules.fits(record.kind, bytes_to_fit):
+            if proposed == _BATCH:
+                break
+            if not self._is_in_the_way(record, still_needed, refused_backup_bytes):
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
             if self._eviction.lacks_holders(removal, now):
@@ -235,6 +252,16 @@ class BackupCopies:
                 proposed += 1
         return out
 
+    def _is_in_the_way(self, record: Record, needed: int, refused_backup_bytes: int) -> bool:
+        """Return whether a copy should go, so that `needed` bytes of this machine's own work fit.
+
+        The copy of an ended artifact also gives way to the smallest backup copy that we have refused.
+        """
+        has_ended = self._context.catalog.is_unlisted(record.key)
+        if has_ended:
+            return not self._rules.fits(record.kind, needed + refused_backup_bytes)
+        return not self._rules.fits(record.kind, needed)
+
     def _removal_candidates(self) -> list[Record]:
         """Return the copies that we hold only for others, in the order in which they should go.
 
@@ -247,7 +274,7 @@ class BackupCopies:
             if self._guard.is_held_for_others(record) and self._is_removable_alone(record)
         ]
         has_ended = self._context.catalog.is_unlisted
-        return sorted(candidates, key=lambda record: (not has_ended(record.key), -record.size))
+        return sorted(candidates, key=lambda record: (has_ended(record.key), record.size), reverse=True)
 
     def _is_removable_alone(self, record: Record) -> bool:
         """Return whether a version can be removed without also dropping an older one that we keep.
@@ -257,11 +284,11 @@ class BackupCopies:
         """
         claims = self._versions.claims_on(record)
         if Claim.NEWEST not in claims:
-            return bool(claims & (Claim.LAST_VERSIONS | Claim.PREDECESSOR))
+            return bool(claims & _KEPT_AS_OLDER_VERSION)
         for other_claims in self._versions.held_with_claims(record.key).values():
-            if other_claims & (Claim.NEWEST | Claim.PREDECESSOR):
+            if other_claims & _KEPT_FOR_ITSELF:
                 continue  # That is `record` itself, or a version that stays without it.
-            if other_claims & (Claim.LAST_VERSIONS | Claim.LEASED):
+            if other_claims & _KEPT_ALONG_WITH_NEWEST:
                 return False
         return True
 
@@ -277,8 +304,7 @@ class BackupCopies:
         if not self._demand.is_backup_copy(newest):
             return []
         held = self._versions.claimed_versions(key)
-        is_chosen = self._context.me in self._wants.pullers(newest)
-        if is_chosen:
+        if self._are_we_chosen(newest):
             if not held and self._wants.wants_now(newest, now):
                 return [WantChanged(newest, wanted=True, code="")]
             return []

@@ -314,7 +314,7 @@ class LostVersions:
         # If `optimizer` falls back, readers also need the previous `model`, which was saved together with it.
         self._older_version_repair.schedule_round(now)
         if fallback is None:
-            return out + self._give_up(newest, now)
+            return out + self._on_artifact_lost(newest, now)
         return out + self._fall_back(newest, before, fallback, now)
 
     def _on_current_changed(self, newest: Record, now: float) -> Out:
@@ -324,7 +324,7 @@ class LostVersions:
         """
         return [*self._rules.ranking.on_artifact_changed(newest, now), SurvivorChanged(newest)]
 
-    def _give_up(self, newest: Record, now: float) -> Out:
+    def _on_artifact_lost(self, newest: Record, now: float) -> Out:
         """Stop downloading an artifact of which no version can be had, and report its loss once."""
         key = newest.key
         out: Out = []

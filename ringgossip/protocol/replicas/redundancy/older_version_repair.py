@@ -61,9 +61,9 @@ _DECLINE_COOLDOWN: Final = 600.0  # seconds until a peer that declined gets anot
 _MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
 # Why we removed a version. These values are persisted, in the flag `had SEQUENCE`.
-_FORGOTTEN: Final = 0  # Storing this deletes the flag.
 _EVICTED: Final = 1  # for any reason but redundancy
 _REDUNDANT: Final = 2  # A comparison found all its games in other versions here.
+_DELETE_FLAG: Final = 0  # Stored in place of a reason, this deletes the flag.
 
 
 class _OlderCopy(NamedTuple):
@@ -191,9 +191,9 @@ class OlderVersionRepair:
         `Eviction` also opens links to get those promises.
         """
         removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
-        releasing = self._eviction.release(removal, now)
-        if releasing:
-            return releasing
+        removal_requests = self._eviction.release(removal, now)
+        if removal_requests:
+            return removal_requests
         return self._offer(record, newest, self._copies_wanted(record), now)
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
@@ -307,7 +307,8 @@ class OlderVersionRepair:
         answers = self._answers.get(entry)
         if answers is None or peer not in answers.last_offer_needed:
             return
-        if not code:
+        is_accepted = not code
+        if is_accepted:
             return
         if code == "present":
             answers.covered_by[peer] = None
@@ -381,9 +382,8 @@ class OlderVersionRepair:
             self._note_if_under_replicated(record)
             if self._offers_left > 0:
                 # Do not replace a holder yet that may only be rebooting.
-                wanted = self._copies_wanted(record) - len(
-                    self._absent_holders.awaited_holders_of_earlier(record)
-                )
+                awaited = self._absent_holders.awaited_holders_of_earlier(record)
+                wanted = self._copies_wanted(record) - len(awaited)
                 out += self._spend_offer(copy, now, copies_wanted=wanted)
         return out
 
@@ -404,7 +404,11 @@ class OlderVersionRepair:
 
     def _may_be_evicted(self, record: Record) -> bool:
         """Return whether members may have evicted a state of a growing file, relying on its other holders."""
-        return KINDS[record.kind].live and bool(self._rules.census(record.kind).limiters)
+        is_growing_file = KINDS[record.kind].live
+        if not is_growing_file:
+            return False
+        members_at_keep_limit = self._rules.census(record.kind).limiters
+        return bool(members_at_keep_limit)
 
     def _doubt_answers_after_loss(self, record: Record) -> None:
         """If a version has lost a holder, stop relying on the peers that had its games in other versions.
@@ -684,7 +688,7 @@ class OlderVersionRepair:
         """Forget that we removed these versions, each given by its `_removal_key`."""
         for version in versions:
             del self._removal_reasons[key][version]
-        return [flag_rows.store_removed(key, version, _FORGOTTEN) for version in versions]
+        return [flag_rows.store_removed(key, version, _DELETE_FLAG) for version in versions]
 
     # --- time -------------------------------------------------------------------------------------
 

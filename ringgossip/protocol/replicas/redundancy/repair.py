@@ -2,7 +2,7 @@
 
 A holder dies, and a model has one copy too few. `Repair` notices that in its next cycle, a periodic scan of
 our copies. It sends offers, which invite peers to download the version, and raises an alarm if the shortage
-lasts. `Pushes` only reports whether a new version has reached its first recipients.
+lasts.
 
 A node repairs the artifacts that it published. If that author is gone, or no longer has the version, the
 living holder with the lowest peer id takes over, so exactly one node is responsible.
@@ -19,7 +19,7 @@ An awaited holder is offline, but expected back (`absent_holders.py`). Its copy 
 causes no offer and no alarm unless it is urgent.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from heapq import nsmallest
 from itertools import islice
@@ -31,9 +31,6 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
     CopiesComplete,
     CopiesMissing,
-    DataSyncCompleted,
-    DataSyncFailed,
-    DataSyncStarted,
 )
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -41,10 +38,8 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell
 from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
-from ringgossip.protocol.requests.answers import Short, config_key
+from ringgossip.protocol.requests.answers import Short
 from ringgossip.strategies import Plan
-
-# --- repair -----------------------------------------------------------------------------------
 
 MAX_WORST = 10  # versions that a `Shortage` names
 _SLICE = 250  # see `_select_for_cycle`
@@ -56,8 +51,9 @@ _JITTER_SHARE = 0.1
 _ONLY_COPY_TIMEOUT = 600.0  # seconds without another copy until our own artifact degrades the health verdict
 # Cycles until a version is offered beyond its chosen holders. An estimate: longer than a restart, shorter
 # than an operator's reaction to the alarm.
-_OUT_OF_REACH_ALONE = 0.5  # if ours is the only copy
-_OUT_OF_REACH = 2.0  # if there is another
+_WIDEN_ONLY_COPY_AFTER_CYCLES = 0.5  # if ours is the only copy
+_WIDEN_AFTER_CYCLES = 2.0  # if there is another
+_JUST_FOUND = 0  # in place of an offer's number: the cycle that finds a version makes no offer yet
 
 
 @dataclass(slots=True, eq=False)
@@ -130,9 +126,8 @@ class Repair:
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
         self._scan: Iterator[Record] | None = None  # the rest of this cycle; None between cycles
         # Versions with no copy outside their author's zone -> the number of their next offer, from 1.
-        # It is 0 in the cycle that finds them, which makes no offer yet.
-        self._confined: dict[Record, int] = {}
-        self._confined_before: dict[Record, int] = {}  # the same for the previous cycle
+        self._only_in_zone: dict[Record, int] = {}
+        self._only_in_zone_before: dict[Record, int] = {}  # the same for the previous cycle
         self._own_sample_by_kind: dict[str, Record] = {}
         self._scan_at = context.started_at + context.settings.replicas.first_offers
 
@@ -259,7 +254,7 @@ class Repair:
                 return self._end_cycle(now)
             self._recount(record, now)
             if self._offering.outside_receivers(record):  # It needs a copy outside its author's zone.
-                self._confined[record] = self._confined_before.get(record, 0)
+                self._only_in_zone[record] = self._only_in_zone_before.get(record, _JUST_FOUND)
         self._scan_at = now + self._settings.scan_pause
         return []
 
@@ -298,7 +293,11 @@ class Repair:
         if holds_few:
             self._left_for_later_cycles = []
             return None
-        for record in (*self._take_next_slice(), *self._confined_before, *self._sample_under_replicated()):
+        for record in (
+            *self._take_next_slice(),
+            *self._only_in_zone_before,
+            *self._sample_under_replicated(),
+        ):
             keys[record.key] = None
         visible = (self._versions.visible(key) for key in keys)
         return [record for record in visible if record is not None]
@@ -337,7 +336,8 @@ class Repair:
         offered = 0
         for item in _most_endangered_first(self._items_of_cycle(), now):
             plan = self._rules.plan(item.record.kind)
-            if offered >= _MAX_OFFERS_PER_CYCLE or plan.interval == NEVER:
+            is_kind_repaired = plan.interval != NEVER
+            if offered >= _MAX_OFFERS_PER_CYCLE or not is_kind_repaired:
                 continue
             was_just_offered = now < item.offered_at + _MIN_PAUSE_SHARE * plan.interval
             if was_just_offered:
@@ -361,7 +361,8 @@ class Repair:
         missing_urgent = plan.copies - item.copies
         if missing_urgent > 0:
             return self._offering.offer(item.record, missing_urgent, item.tried, insist=True)
-        if self._rules.census(item.record.kind).limiters:
+        members_at_keep_limit = self._rules.census(item.record.kind).limiters
+        if members_at_keep_limit:
             # Any further copy of a version beyond `keep:` would be evicted again.
             return self._offering.offer(item.record, missing, item.tried, insist=False)
         return self._offering.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
@@ -373,11 +374,11 @@ class Repair:
         downloads a version unasked. If it has not, perhaps because of its `keep:` limits, it gets an offer.
         After two offers, any node outside the zone may get the next, unless that node is ephemeral.
         """
-        offer_numbers = self._confined
-        self._confined = {}
+        offer_numbers = self._only_in_zone
+        self._only_in_zone = {}
         due = []
         for record, number in offer_numbers.items():
-            if number == 0:
+            if number == _JUST_FOUND:
                 offer_numbers[record] = 1  # Its first offer is due in the next cycle.
             elif not self._serving.is_pulled(record.root):
                 due.append(record)
@@ -385,9 +386,9 @@ class Repair:
         due.sort(key=lambda record: offer_numbers[record])
         out: Out = []
         for record in due[:_MAX_OFFERS_PER_CYCLE]:
-            out += self._offering.offer_outside(record, insist=offer_numbers[record] > _OUT_OF_REACH)
+            out += self._offering.offer_outside(record, insist=offer_numbers[record] > _WIDEN_AFTER_CYCLES)
             offer_numbers[record] += 1
-        self._confined_before = offer_numbers
+        self._only_in_zone_before = offer_numbers
         return out
 
     def _chosen_holders_seem_unreachable(self, item: _Item, plan: Plan, now: float) -> bool:
@@ -397,7 +398,7 @@ class Repair:
         no peer is downloading. The caller then offers the version to any eligible linked peer, from which the
         chosen holders can download it.
         """
-        cycles = _OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE
+        cycles = _WIDEN_AFTER_CYCLES if item.copies else _WIDEN_ONLY_COPY_AFTER_CYCLES
         timeout = plan.interval * cycles
         # Check every version that we hold. A peer's first download of a database stays with the version that
         # it began with, even if many newer ones are published meanwhile.
@@ -632,116 +633,3 @@ def _most_endangered_first(items: Iterable[_Item], now: float, limit: int | None
     if limit is None:
         return sorted(items, key=danger)
     return nsmallest(limit, items, key=danger)
-
-
-# --- pushes -----------------------------------------------------------------------------------
-# Track the initial push of each new version, to emit the `DataSync*` events of the legacy sync daemon.
-#
-# A new version is first announced to a few target peers, which counts as one sync. It completes when every
-# target has confirmed a copy of this or a later version, and fails if one has not within the sync timeout.
-# The first copy of a large database takes longer, so the timeout starts again while that makes progress.
-
-_MAX_PUSHES = 10_000
-
-
-@dataclass(slots=True)
-class _Push:
-    """A new version of ours on its way to its first recipients."""
-
-    record: Record
-    plan: str
-    targets: tuple[str, ...]
-    missing: dict[str, None]  # the targets that have not confirmed a copy yet
-    began: float
-    fails_at: float
-
-    def common_event_fields(self, node: str) -> tuple[str, str, tuple[str, ...], str, str, str]:
-        """Return the leading positional fields that all `DataSync*` events of this push share."""
-        metadata = self.record.metadata
-        config = config_key(metadata.get("board_type"), metadata.get("num_players"))
-        return self.plan, self.record.kind, self.targets, node, node, config
-
-
-class Pushes:
-    """The state machine that emits the events of pushes. A newer version replaces an older one's push."""
-
-    def __init__(
-        self,
-        node: str,
-        timeout: float,
-        is_receiving: Callable[[str, ArtifactKey, float], bool] = lambda node, key, since: False,
-    ) -> None:
-        """`is_receiving` returns whether a node's download of an artifact has advanced since a time."""
-        self._is_receiving = is_receiving
-        self._node = node
-        self._timeout = timeout
-        self._pushes: dict[bytes, _Push] = {}  # key hash -> push, the earliest `fails_at` first
-
-    def on_push_started(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:
-        """Start tracking the push of one of our versions to `targets`."""
-        self._pushes.pop(record.key.hash, None)
-        if not targets or len(self._pushes) >= _MAX_PUSHES:
-            return []
-        missing = dict.fromkeys(targets)
-        push = _Push(record, plan, tuple(targets), missing, began=now, fails_at=now + self._timeout)
-        self._pushes[record.key.hash] = push
-        return [Tell(DataSyncStarted(*push.common_event_fields(self._node)))]
-
-    def cancel(self, record: Record) -> None:
-        """Stop tracking the push of a version, if there is one, as when a newer version replaces it."""
-        push = self._pushes.get(record.key.hash)
-        if push is not None and push.record == record:
-            del self._pushes[record.key.hash]
-
-    def on_copy_confirmed(self, key_hash: bytes, sequence: int, holder: str, now: float) -> Out:
-        """Handle a node's confirmation of a verified copy."""
-        push = self._pushes.get(key_hash)
-        if push is None or sequence < push.record.sequence:
-            return []
-        push.missing.pop(holder, None)
-        if push.missing:
-            return []
-        del self._pushes[key_hash]
-        return [Tell(self._completion_event(push, now))]
-
-    def _completion_event(self, push: _Push, now: float) -> DataSyncCompleted:
-        copies = len(push.targets)
-        only_target = push.targets[0] if copies == 1 else ""
-        seconds = now - push.began
-        byte_count = copies * push.record.size
-        common = push.common_event_fields(self._node)
-        return DataSyncCompleted(*common, only_target, seconds, copies, byte_count)
-
-    def _failure_event(self, push: _Push, now: float) -> DataSyncFailed:
-        copies = len(push.targets) - len(push.missing)
-        first_missing = next(iter(push.missing))
-        seconds = now - push.began
-        byte_count = copies * push.record.size
-        error = f"{push.record.key.text}: {', '.join(push.missing)} did not confirm a copy in time"
-        common = push.common_event_fields(self._node)
-        return DataSyncFailed(*common, first_missing, seconds, copies, byte_count, error)
-
-    def _is_progressing(self, push: _Push, now: float) -> bool:
-        """Return whether a missing target's download has advanced within the last half of the timeout."""
-        since = now - self._timeout / 2
-        return any(self._is_receiving(node, push.record.key, since) for node in push.missing)
-
-    def wake(self, now: float) -> Out:
-        """Report timed-out pushes as failed. Repair keeps offering those versions regardless."""
-        out: Out = []
-        while self._pushes and now >= self.next_wakeup():
-            key_hash = next(iter(self._pushes))
-            push = self._pushes.pop(key_hash)
-            if self._is_progressing(push, now):
-                push.fails_at = now + self._timeout
-                self._pushes[key_hash] = push  # It is now the last to time out.
-            else:
-                out.append(Tell(self._failure_event(push, now)))
-        return out
-
-    def next_wakeup(self) -> float:
-        """Return the nearest deadline."""
-        if not self._pushes:
-            return NEVER
-        earliest = next(iter(self._pushes.values()))
-        return earliest.fails_at
