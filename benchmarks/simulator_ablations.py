@@ -37,7 +37,7 @@ Figures = dict[str, float]
 
 @contextmanager
 def without_zones() -> Iterator[None]:
-    nowhere = patch.multiple(Members, is_inside=lambda *_: False, is_outside=lambda *_: False)
+    nowhere = patch.multiple(Members, is_in_our_zone=lambda *_: False, is_in_other_zone=lambda *_: False)
     with nowhere, patch.object(Rules, "zone", ""):
         yield
 

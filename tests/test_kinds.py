@@ -18,7 +18,7 @@ from ringgossip.kinds import (
     register_kind,
 )
 from ringgossip.protocol.membership.node_metadata import kinds_of, our_abilities
-from ringgossip.protocol.policy.weights import plan_for
+from ringgossip.protocol.policy.push_plans import plan_for
 from ringgossip.strategies import PLANS
 
 

@@ -324,10 +324,10 @@ class Catalog:
         """Return whether a mirror has ended an artifact, and not its user or a rule of `retention:`."""
         if self.unlisted(newest) is not Unlisted.EXPIRED:
             return False
-        end = self.history_terms(newest)
+        end = self.record_governing_history(newest)
         return (end.withdrawn or end is not newest) and bool(end.life.undoable or end.life.history_from)
 
-    def history_terms(self, newest: Record) -> Record:
+    def record_governing_history(self, newest: Record) -> Record:
         """Return the record that governs an artifact's history: the newest, or another trainer's cutoff."""
         if newest.withdrawn or not newest.series or not self.cutoffs.is_cut_off(newest):
             return newest
@@ -366,7 +366,7 @@ class Catalog:
         hiding = [] if KINDS[kind].live else self.archive.named(kind, name, only_hiding=True)
         return self._named(kind, name, hiding)
 
-    def namesakes(self, kind: str, name: str) -> Iterable[Record]:
+    def unarchived_records_named(self, kind: str, name: str) -> Iterable[Record]:
         """Return the records of this name that are not archived, in no order."""
         held = self._names[kind].get(name, {})
         return (held,) if isinstance(held, Record) else tuple(held.values())
@@ -381,7 +381,7 @@ class Catalog:
         return self._roots[kind].find(root)
 
     def _named(self, kind: str, name: str, archived: Iterable[Summary] = ()) -> tuple[Record, ...]:
-        records = self.namesakes(kind, name)
+        records = self.unarchived_records_named(kind, name)
         return tuple(sorted((*records, *filter(None, map(self._read, archived))), key=precedence))
 
     def contenders(self, kind: str, name: str) -> list[Record]:
@@ -453,7 +453,7 @@ class Catalog:
         held = self.get(key)
         highest = 0 if held is None else held.sequence
         if not KINDS[key.kind].live:
-            others = [one.sequence for one in self.namesakes(key.kind, key.name)]
+            others = [one.sequence for one in self.unarchived_records_named(key.kind, key.name)]
             others += [one.sequence for one in self.archive.named(key.kind, key.name)]
             highest = max([highest, *(other for other in others if other <= _MAX_SHARED_SEQUENCE)])
         return min(highest + 1, MAX_SEQUENCE)

@@ -172,7 +172,7 @@ class BucketDriver:
 
     def _charge_sent(self, length: int, insist: bool) -> tuple[int, float]:
         core, now = self._host.core, trio.current_time()
-        wait = core.query.may_send(now)
+        wait = core.query.seconds_until_may_send(now)
         if wait == NEVER or (wait and not insist):
             return 0, wait
         length = _portion(length, core.query.rule_settings().bandwidth.send_bytes_per_second, _SEND_SECONDS)
@@ -181,7 +181,7 @@ class BucketDriver:
 
     def _charge_received(self, ticket: int, length: int, insist: bool) -> tuple[int, float]:
         core, now = self._host.core, trio.current_time()
-        wait = core.query.may_receive(now)
+        wait = core.query.seconds_until_may_receive(now)
         if wait == NEVER:  # The limit is 0, until the configuration is reloaded.
             return 0, _RECEIVE_SECONDS
         if wait and not insist:

@@ -222,7 +222,7 @@ class Collector:
             held for held in core.query.inventory_databases() if core.query.visible(held.key) == held
         )
         found = [(record.origin, record.name, record) for record in visible if not is_extract(record.key)]
-        kept = listed(core.query.kept())
+        kept = listed(core.query.kept_older_versions())
         twins = Counter((one.key, one.sequence) for one in kept)
         for one in kept:  # A restored author reuses sequences, and progress is stored by name.
             newest = core.query.record(one.key) or one

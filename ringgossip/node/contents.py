@@ -85,7 +85,7 @@ class Contents:
 
     def is_budget_spent(self) -> bool:
         """Return whether this node's send budget is exhausted."""
-        return self._engine.core.query.may_send(trio.current_time()) == NEVER
+        return self._engine.core.query.seconds_until_may_send(trio.current_time()) == NEVER
 
     async def files_of(self, record: Record) -> Mapping[str, Spans]:
         """Return the files of a folder artifact, as path -> byte spans in its content."""
@@ -153,7 +153,7 @@ class Contents:
             data = await pending.data()
             pending = begin(number + 1)
             piece = data[max(0, start - first * size) : stop - first * size]
-            wait = engine.core.query.may_send(trio.current_time())
+            wait = engine.core.query.seconds_until_may_send(trio.current_time())
             if wait == NEVER:
                 raise OperationFailed("the budget of this node is spent")
             await trio.sleep(wait)

@@ -247,7 +247,7 @@ class Engine:
     def _batch(self, deliver: Call) -> None:
         with self.together():
             deliver()
-        self._mailbox.pause = max(PAUSE, self.core.query.lag.pause)
+        self._mailbox.pause = max(PAUSE, self.core.query.timer_lag.pause)
 
     @contextmanager
     def together(self) -> Iterator[None]:

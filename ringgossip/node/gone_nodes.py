@@ -53,7 +53,7 @@ class GoneNodes:
     def observe(self) -> None:
         """Update the absences and `problems`. This passes over the catalog."""
         living = {member.name for member in self._query.members() if member.is_live}
-        living.update(member.name for member in self._query.refused())  # They wait for their upgrade.
+        living.update(member.name for member in self._query.refused_members())  # They wait for their upgrade.
         self._absences.observe(self._query.listed(), {*living, self._engine.core.name}, trio.current_time())
         self.problems = list(self._rules_without_effect())
         self._advice = None

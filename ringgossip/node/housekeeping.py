@@ -186,7 +186,7 @@ def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str
     A node that `is_leaving` does not count a holder that may just have died, or is leaving too.
     """
     query = engine.core.query
-    is_elsewhere = query.can_be_left if is_leaving else query.is_held_elsewhere
+    is_elsewhere = query.has_copy_that_outlasts_us if is_leaving else query.is_held_elsewhere
     paths = (
         engine.store.data / "replicas" / record.key.text
         for record in engine.store.awaiting_repair()

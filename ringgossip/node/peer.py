@@ -155,7 +155,7 @@ class Peer:
     def orders(self) -> Orders:
         """Return what this peer knows of revoked and extended tokens."""
         query = self._engine.core.query
-        return Orders(lambda token: bool(query.retired(token)), query.extension_orders())
+        return Orders(lambda token: bool(query.retired_generation(token)), query.extension_orders())
 
     def blocking(self) -> Client:
         """Return a client for this peer, for other threads. A call from the trio thread would time out."""

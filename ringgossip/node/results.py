@@ -21,7 +21,7 @@ from ringgossip.problems import Problem, verdict
 from ringgossip.protocol.links.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
-from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import FORKED, Stays
+from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import FORKED, WhyKept
 from ringgossip.protocol.replicas.redundancy.repair import Shortage
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.status.overview import Amount, Arrival, NodeView, problems_of
@@ -141,9 +141,9 @@ def forwarding_to_json(core: "PeerCore", connections: int) -> dict[str, Any]:
 
 def queue_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     """Return the number of waiting downloads, and for the first ones the reason and next retry."""
-    first = core.query.first_waiting(_MAX_WAITING, now)
+    first = core.query.first_waiting_downloads(_MAX_WAITING, now)
     return {
-        "waiting": core.query.waiting_count(),
+        "waiting": core.query.waiting_download_count(),
         "first": [
             {
                 "artifact": view.artifact,
@@ -191,7 +191,7 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     seen = core.query.overview(now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
-    long_gone = core.query.long_gone(now)
+    long_gone = core.query.long_gone_members(now)
     nodes = sorted(seen.nodes, key=lambda node: (not node.here, node.name in long_gone))
     problems, listed = problems_of(seen.nodes), core.query.listed_amounts(now)
     return {
@@ -283,7 +283,9 @@ def _terms_to_json(core: "PeerCore", record: Record) -> dict[str, Any]:
         "pinned": record.life.pinned,
         "pinned_here": core.query.is_pinned(record.key),
         "keep_versions": record.life.versions,
-        "older_versions": sum(one.sequence < record.sequence for one in core.query.held(record.key)),
+        "older_versions": sum(
+            one.sequence < record.sequence for one in core.query.claimed_versions(record.key)
+        ),
     }
 
 
@@ -370,7 +372,7 @@ def folders_to_json(config: PeerConfig) -> list[dict[str, str]]:
 
 def kept_to_json(core: "PeerCore") -> dict[str, Any]:
     """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
-    undo = Stays("`rollback` can bring it back, for a week or until room is short")
+    undo = WhyKept("`rollback` can bring it back, for a week or until room is short")
     undo_copies = [(record, undo) for record in core.query.undo_copies() if not is_bundle(record)]
     kept = sorted([*core.query.kept_predecessors(), *undo_copies], key=lambda row: -row[0].size)
     return {
@@ -383,7 +385,7 @@ def kept_to_json(core: "PeerCore") -> dict[str, Any]:
     }
 
 
-def _why_kept(record: Record, stays: Stays) -> str:
+def _why_kept(record: Record, stays: WhyKept) -> str:
     if not stays.witness:
         return stays.reason
     if not KINDS[record.kind].has_games:

@@ -73,7 +73,7 @@ class Stopping:
 
     def _unsent_versions(self) -> set[Record]:
         query = self._engine.core.query
-        return set(filter(None, map(query.visible, query.unsent_artifacts())))
+        return set(filter(None, map(query.visible, query.unsent_since())))
 
     def _of_earlier_runs(self) -> set[str]:
         """Return the artifacts that may count as unsent only because confirmations are not persisted."""

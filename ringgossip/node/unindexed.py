@@ -42,5 +42,5 @@ def _may_be_last_copy(engine: Engine, stray: ArtifactKey, authors: set[tuple[str
     if newest is None:
         return True
     if key != stray:  # A predecessor has games that the newest version lacks.
-        return all(stray.name != f"{held.name}@{held.sequence}" for held in query.held(key))
-    return query.visible(key) is None and not query.can_be_left(newest)
+        return all(stray.name != f"{held.name}@{held.sequence}" for held in query.claimed_versions(key))
+    return query.visible(key) is None and not query.has_copy_that_outlasts_us(newest)

@@ -37,7 +37,7 @@ class UnsentData:
         self._shares = shares
 
     def _changes(self) -> Iterator[_Change]:
-        for key, since in self._query.unsent_artifacts().items():
+        for key, since in self._query.unsent_since().items():
             yield _Change(since, key.kind, key.name, None)
         for folder in self._shares.observed():
             for name, since in folder.settling.changes():
@@ -129,7 +129,7 @@ class UnsentData:
             )
         if (folder := change.folder) is None:
             key = self._key(change)
-            if any(self._query.is_pulled(record.root) for record in self._query.held(key)):
+            if any(self._query.is_pulled(record.root) for record in self._query.claimed_versions(key)):
                 return "it is still being sent", "if this lasts, check the link and `bandwidth:`"
             return "no node is downloading it", f"`ringgossip explain {quoted(key.text)} NODE` says why"
         seen = folder.settling.seen[change.name]

@@ -631,7 +631,7 @@ class SurvivorChanged:
 
 @frozen
 class RankChanged:
-    """Other authors have outranked a listed artifact, or no longer do; see `policy/ranking.py`."""
+    """Other authors have outranked a listed artifact, or no longer do; see `policy/outranked_versions.py`."""
 
     record: Record
 
@@ -669,7 +669,7 @@ class CertificateReceived:
 class Cause(Enum):
     """Why a copy is to be removed.
 
-    `replicas/removal/guard.py` says when each is true, and `replicas/holdings/claims.py` which claims it may
+    `replicas/removal/causes.py` says when each is true, and `replicas/holdings/claims.py` which claims it may
     override.
     """
 

@@ -125,7 +125,10 @@ class BucketJobs:
     def _result(self, job: jobs.Job, now: float) -> Result:
         if self.outage:
             return Failed(Culprit.BUCKET, self.outage)
-        if isinstance(job, jobs.Upload | jobs.Announce) and self._core.query.may_send(now) == NEVER:
+        if (
+            isinstance(job, jobs.Upload | jobs.Announce)
+            and self._core.query.seconds_until_may_send(now) == NEVER
+        ):
             return Failed(Culprit.BUCKET, "this node's send budget is used up")
         bucket = self._bucket
         mounted = bucket.objects, bucket.uploads

@@ -31,8 +31,16 @@ def drawn(random: Random, author, names: list[str]) -> Record:
 
 
 def answers(catalog: Catalog, records: list[Record]) -> dict:
-    by_name = ("named", "rivals", "namesakes", "contenders", "latest", "conflict", "stamp_after")
-    by_record = ("unlisted", "hides_older", "has_history", "history_terms", "newer_author")
+    by_name = (
+        "named",
+        "rivals",
+        "unarchived_records_named",
+        "contenders",
+        "latest",
+        "conflict",
+        "stamp_after",
+    )
+    by_record = ("unlisted", "hides_older", "has_history", "record_governing_history", "newer_author")
     steps = catalog.steps.like("step-0/").values()
     return {
         **{query: [getattr(catalog, query)("models", name) for name in NAMES] for query in by_name},

@@ -17,10 +17,10 @@ from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
+from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, ReplicaSettings, RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -88,7 +88,7 @@ def wanting_of(peer: PeerCore, key: ArtifactKey, node: str) -> Any:
     """Return why, in the view of `peer`, a node wants the newest version of an artifact, or why not."""
     record, other = peer.query.record(key), peer.query.peer_named(node)
     assert record is not None and other is not None
-    return peer.query.wanting(record) if other == peer.me else peer.query.wanting_of(other, record)
+    return peer.query.our_verdict(record) if other == peer.me else peer.query.verdict_for(other, record)
 
 
 def quiet(count: int, **rules: Any) -> list[PeerSpec]:

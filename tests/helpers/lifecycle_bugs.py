@@ -31,8 +31,9 @@ from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
+from ringgossip.protocol.replicas.removal.causes import Unmet
 from ringgossip.protocol.replicas.removal.eviction import Eviction
-from ringgossip.protocol.replicas.removal.guard import Guard, Obstacle, Unmet
+from ringgossip.protocol.replicas.removal.guard import Guard, Obstacle
 from ringgossip.simulation.users import delivery_folder
 from ringgossip.simulation.users.mirrored_saves import MirroredSaves
 from ringgossip.wire import codec
@@ -71,7 +72,7 @@ def ignores_extended_messages(read: Any) -> Any:
 
 def removes_outranked_at_once(check: Any) -> Any:
     def hastily(backups: Any, key: Any, now: float) -> Any:
-        backups._guard._missing_for_outranked = lambda removal: None
+        backups._guard.causes._unmet_for_outranked = lambda removal: None
         return [
             RemoveCopy(held, Cause.SURPLUS, "it is outranked")
             for held in backups._versions.claimed_versions(key)
@@ -87,7 +88,7 @@ BUGS = {
     "token_nodes_may_be_the_only_keepers": Bug(
         "nothing_lost: an enrolled node relied on token nodes alone",
         Members,
-        "_read_meta",
+        "_candidate_from_metadata",
         lambda original: lambda *arguments: replace(original(*arguments), enrolled=True),
     ),
     "ephemeral_pledges_suffice": Bug(
@@ -99,7 +100,7 @@ BUGS = {
     "offload_ignores_the_root": Bug(
         "nothing_lost: offload deleted a file that others had not verified",
         Guard,
-        "original_obstacle",
+        "offload_obstacle",
         lambda original: lambda self, key, expires, root=None: original(self, key, expires),
     ),
     "future_file_time_is_believed": Bug(
@@ -243,7 +244,7 @@ BUGS = {
         returns(False),
     ),
     "mirror_keeps_no_history": Bug(
-        "nothing_lost: a version did not stay in the history", Trash, "takes", returns(False)
+        "nothing_lost: a version did not stay in the history", Trash, "would_accept", returns(False)
     ),
     "lifetime_is_halved": Bug(
         "nothing_lost: a version has a lifetime that no user gave",

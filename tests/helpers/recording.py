@@ -88,7 +88,7 @@ class RecordingCore:
     def can_use_relay(self, peer: PeerId) -> bool:
         return True
 
-    def may_forward(self, now: float) -> float:
+    def seconds_until_may_relay(self, now: float) -> float:
         return 0.0
 
     def forwarded(self, length: int, now: float) -> list[Effect]:

@@ -51,7 +51,7 @@ async def test_member_that_cannot_relay_refuses_at_once(nodes, monkeypatch) -> N
             await bob.link(carol)
             assert await ask(alice, bob, carol)
             with monkeypatch.context() as patch:
-                patch.setattr(bob.core, "may_forward", lambda now: NEVER)
+                patch.setattr(bob.core, "seconds_until_may_relay", lambda now: NEVER)
                 assert not await ask(alice, bob, carol), "his budget is spent"
             monkeypatch.setattr(bridges, "MAX_PER_MEMBER", 0)
             assert not await ask(alice, bob, carol), "she has too many"

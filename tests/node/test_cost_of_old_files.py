@@ -16,6 +16,7 @@ from ringgossip.node.sharing import backlog, tree
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.protocol.replicas.redundancy import repair
 from ringgossip.protocol.replicas.redundancy.drain import Drain
+from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.storage.store import Store
 from tests.helpers.virtual.scenarios import on, problems
 from tests.helpers.virtual.virtual_time import real_sleep
@@ -129,7 +130,7 @@ async def test_stop_sends_the_last_game_and_covers_a_sample_of_the_rest(start, a
     await fill(a, b, range(100))
     await trio.sleep(10)
     play(a, "last")
-    with mock.patch.object(Drain, "_cover", autospec=True, side_effect=Drain._cover) as cover:
+    with mock.patch.object(DrainCoverage, "cover", autospec=True, side_effect=DrainCoverage.cover) as cover:
         assert await a.peer.hand_over() == []
     assert cover.call_count < 50
     await until_async(lambda: lines(b, "last"))
@@ -168,7 +169,7 @@ async def test_counts_follow_a_withdrawal_and_warn_before_the_limit(start, a, b)
 async def test_holder_covers_only_a_sample_when_it_stops(start, a, b):
     await fill(a, b, range(100))
     await trio.sleep(10)
-    with mock.patch.object(Drain, "_cover", autospec=True, side_effect=Drain._cover) as cover:
+    with mock.patch.object(DrainCoverage, "cover", autospec=True, side_effect=DrainCoverage.cover) as cover:
         assert await b.peer.hand_over() == []
     assert cover.call_count < 50
 

@@ -139,7 +139,7 @@ async def test_complete_older_and_partial_versions_are_served_only_to_readers(tm
         with pytest.raises(OperationFailed):
             await slow.wait_for(newer.kind, newer.name, timeout=0.1)
         await until_async(lambda: any(transfer.done for transfer in slow.transfers()))
-        arrived = slow._engine.core.query.available(newer.root)[1]
+        arrived = slow._engine.core.query.available_chunks(newer.root)[1]
         index = next(index for index in range(arrived.length) if index in arrived)
 
         for case in ((owner, newer), (hub, newer), (hub, older), (slow, newer, index)):

@@ -68,7 +68,7 @@ def spread(monkeypatch: pytest.MonkeyPatch, delay: float, service: float) -> tup
         counts[type(message).__name__] += 1
         effects = receive(self, message, *more)
         if type(message).__name__ == "GetChunks":
-            slacks.append(self.query.lag.slack)
+            slacks.append(self.query.timer_lag.slack)
         return effects
 
     monkeypatch.setattr(PeerCore, "receive", counting)

@@ -81,7 +81,7 @@ def test_author_counts_while_the_only_node_that_wants_its_games_is_away(want, la
 def test_backup_copy_is_never_late() -> None:
     pair = Pair(want=())
     pair.play(20_000_000, 12)
-    assert core(pair.world, 1).query.missing() and pair.lags() == [0, 0]
+    assert core(pair.world, 1).query.missing_version_count() and pair.lags() == [0, 0]
 
 
 def test_version_that_was_lost_with_its_author_is_not_late() -> None:

@@ -23,7 +23,7 @@ from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.replicas.deleted_games import hidden_deletions
-from ringgossip.protocol.replicas.redundancy.drain import Drain
+from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
 from ringgossip.storage.delivery.delivery import Delivery
@@ -168,7 +168,7 @@ def test_extract_that_lacks_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_stop_that_covers_only_its_own_data_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Drain, "_is_exempt", lambda drain, record: not drain._is_own(record))
+    monkeypatch.setattr(DrainCoverage, "is_exempt", lambda coverage, record: not coverage.is_own(record))
     assert_found("lost after stop", "last_holder_stops")
 
 

@@ -65,7 +65,7 @@ def test_disk_resuming_too_early_is_detected(monkeypatch: Patch) -> None:
 
 def test_missing_repair_is_detected(monkeypatch: Patch) -> None:
     # Disable both mechanisms, since either is enough: chosen holders download, and the origin offers.
-    monkeypatch.setattr(census.Census, "missing", lambda census, origin: 0)
+    monkeypatch.setattr(census.Census, "backups_needed", lambda census, origin: 0)
     monkeypatch.setattr(Offering, "offer", lambda *_, **__: [])
     assert failure("copies", seeds=1) == "target"
 

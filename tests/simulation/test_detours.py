@@ -49,7 +49,7 @@ def test_transfer_resumes_within_a_minute_after_any_outage(outage: float) -> Non
     cut(world, "partition", seconds=2000.0)
     world.run(30.0)
     assert arrives(world, "waits", outage) is None
-    [waiting] = world.nodes[1].core.query.first_waiting(10, world.now)
+    [waiting] = world.nodes[1].core.query.first_waiting_downloads(10, world.now)
     assert waiting.artifact == "models/giver/waits" and "giver cannot be reached" in waiting.reason
     assert waiting.seconds is not None and waiting.seconds <= 60.0
     cut(world, "detour", delay=0.01, seconds=900.0)

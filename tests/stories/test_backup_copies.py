@@ -142,7 +142,7 @@ def test_copy_that_a_user_claims_during_its_removal_stays():
     world = fleet(2)
     record = publish_with(world, AUTHOR, "games", "g.db", 20)
     measure(world, 2, FLOOR - SIZE)
-    act(world, 2, lambda m, now: m.fetching.claim(record))
+    act(world, 2, lambda m, now: m.fetching.mark_requested_if_backup(record))
     world.run(5.0)
     assert backups(world, record) == {2}
 

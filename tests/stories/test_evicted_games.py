@@ -42,7 +42,7 @@ def lose(world, name):
 
 def short_of_copies(world):
     running = (node for node in world.nodes if node.running)
-    return [short.artifact for node in running for short in node.core.query.below_copies(node.clock())]
+    return [short.artifact for node in running for short in node.core.query.under_replicated(node.clock())]
 
 
 def test_deleted_games_outlive_one_keeper_after_another():

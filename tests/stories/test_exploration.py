@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.content.saves import partners_of
 from ringgossip.protocol.peer import dispatch
-from ringgossip.protocol.replicas.redundancy.drain import Drain
+from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.simulation.explore.drawing import draw
 from ringgossip.simulation.explore.search import drawn
 from ringgossip.simulation.stories.schema import TASKS
@@ -64,7 +64,7 @@ def test_drain_that_ignores_earlier_epochs_is_caught(monkeypatch: pytest.MonkeyP
           - drain: {peers: b, at: 85}
     """
     assert play(story).held("c") == ["a/file@1", "a/file@2"]
-    monkeypatch.setattr(Drain, "_is_covered", lambda self, item: not item.is_exact)
+    monkeypatch.setattr(DrainCoverage, "is_covered", lambda self, item: not item.is_exact)
     with pytest.raises(AssertionError, match=r"drain .*only copy"):
         play(story)
 

@@ -28,7 +28,7 @@ def _hundreds_are_many(monkeypatch):
     monkeypatch.setattr(passes, "FEW", 20)
     monkeypatch.setattr(passes, "_REST", 100.0)
     monkeypatch.setattr(repair, "_SLICE", 2)
-    monkeypatch.setattr(eviction, "_SLICE", 2)
+    monkeypatch.setattr(eviction, "_MAX_REJUDGED", 2)
 
 
 def cluster(trainer=RULES, player=RULES):

@@ -452,7 +452,9 @@ class Planner:
         # With `dedupe`, the user has said that several nodes export this name, and the latest is to count.
         if present is None or (rule is not None and rule.dedupe and not KINDS[slot.kind].live):
             return
-        others = [author for author in self.query.left_out(slot, present.key, now) if author in lacking]
+        others = [
+            author for author in self.query.authors_left_out(slot, present.key, now) if author in lacking
+        ]
         if others:
             self.notes[slot.path] = (
                 f"is from {present.key.origin}, and leaves out the file of {names_text(others)}: "

@@ -53,7 +53,7 @@ def left_by_replaced(query: Queries, key: ArtifactKey, elsewhere: Iterable[Recor
     The versions `elsewhere` are treated as held.
     """
     newest = query.record(key)
-    held = [*query.held(key), *elsewhere]
+    held = [*query.claimed_versions(key), *elsewhere]
     if newest is None or all(record.store == newest.store for record in held):
         return []
     older = sorted((record for record in held if record != newest), key=lambda record: record.sequence)
@@ -75,7 +75,7 @@ def own_earlier(query: Queries, key: ArtifactKey) -> list[Record]:
     if newest is None or query.unlisted(newest):
         return []
     records = left_by_replaced(query, key)
-    if query.is_of_earlier_folder(newest) and query.holds(newest) and _has_games_to_deliver(newest):
+    if query.is_from_earlier_data_folder(newest) and query.holds(newest) and _has_games_to_deliver(newest):
         records.insert(0, newest)
     return [record for record in records if not record.life.has_offloaded_games]
 

@@ -367,7 +367,7 @@ class SaveDeliveries:
         """
         query = self._query
         has_restarted = record.kind == "models" and not query.is_from_present_run(record)
-        return query.is_living(record.origin, now) and not (has_restarted and query.in_bucket(record))
+        return query.is_living(record.origin, now) and not (has_restarted and query.bucket_evidence(record))
 
     def _has_alternative(self, slot: Slot, record: Record, now: float) -> bool:
         """Return whether the folder has a file like this one, or can get one from a whole save.

@@ -56,4 +56,6 @@ class ScoredFolders:
             return not self._query.named(key.kind, key.name)
         # A version will arrive if it is neither withdrawn nor expired, and this node wants it (`awaits`).
         listed = (version for version in versions if not self._query.unlisted(version))
-        return any(self._query.awaits(version) and not self._query.holds(version) for version in listed)
+        return any(
+            self._query.wants_now_or_later(version) and not self._query.holds(version) for version in listed
+        )

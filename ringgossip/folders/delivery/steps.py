@@ -89,7 +89,7 @@ class FolderSteps:
         # A shared copy is one that another node keeps on a disk that we can read too.
         is_here = self._query.holds(newest) or self._query.has_shared_copy(newest)
         # `awaits`: this node wants the file, or will once its disk has room.
-        return is_here or not (self._query.is_ours(newest) or self._query.awaits(newest))
+        return is_here or not (self._query.is_ours(newest) or self._query.wants_now_or_later(newest))
 
 
 def _authors(files: list[Record]) -> str:

@@ -140,7 +140,7 @@ class FolderVersions:
         if self._query.versions_by_author(slot)[:1] != [record]:
             return False  # Another author's file has that path.
         # `awaits`: this node wants the file, or will once its disk has room.
-        return self.is_delivered(slot) or self._query.awaits(record)
+        return self.is_delivered(slot) or self._query.wants_now_or_later(record)
 
     def is_delivered(self, slot: Slot) -> bool:
         """Return whether some version was delivered to a slot, and no program has taken or deleted it."""
@@ -213,7 +213,7 @@ class FolderVersions:
 
     def _obtainable(self, slot: Slot) -> list[Record]:
         """Return a slot's versions that can be fetched, the latest first."""
-        return [record for record, _ in self._query.obtainable(slot)]
+        return [record for record, _ in self._query.obtainable_versions(slot)]
 
     def _latest_fetchable(self, slot: Slot) -> Record | None:
         """Return the version that readers should get: the latest, of any author, that can be fetched."""

@@ -247,7 +247,7 @@ class Judge:
 
     def _has_reached_nobody(self, record: Record) -> bool:
         """Return whether we know that neither another node nor the bucket has a deleted version."""
-        holders = set(self._query.confirmed_holders(record)) - {self._core.me}
+        holders = set(self._query.holders_of_this_or_later(record)) - {self._core.me}
         return self._absences.deleted[record.name].was_held and not (holders or self.is_copied(record))
 
     def may_be_a_mistake(self, settling: Settling, verdict: Verdict) -> bool:

@@ -195,7 +195,7 @@ class Copies:
     def _carried_by(self, version: Record) -> Record | None:
         """Return the version from which readers get this one's games: the newest that survives."""
         newest = self._listed_as(version)
-        if newest is None or self._query.in_bucket(newest):
+        if newest is None or self._query.bucket_evidence(newest):
             return newest
         surviving = self._query.winning_version([newest])
         return surviving if surviving is not None and _has_games(surviving, version) else None

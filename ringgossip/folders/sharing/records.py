@@ -79,7 +79,7 @@ class ShareRecords:
 
     def holders_of_all(self, records: list[Record]) -> list[str]:
         """Return the other nodes that have all these versions, or later ones."""
-        holders = set.intersection(*(set(self._query.confirmed_holders(record)) for record in records))
+        holders = set.intersection(*(set(self._query.holders_of_this_or_later(record)) for record in records))
         return sorted(filter(None, map(self._query.name_of, holders - {self._core.me})))
 
     def counting(self, name: str) -> Record | None:

@@ -188,7 +188,9 @@ class Relays:
 
     def _may(self, peer: PeerId) -> bool:
         core = self._host.core
-        return core.query.can_use_relay(peer) and core.query.may_forward(trio.current_time()) < NEVER
+        return (
+            core.query.can_use_relay(peer) and core.query.seconds_until_may_relay(trio.current_time()) < NEVER
+        )
 
     async def _join(self, near: socket.socket, far: socket.socket) -> None:
         for sock in (near, far):
@@ -203,7 +205,7 @@ class Relays:
         buffer = memoryview(bytearray(_BLOCK))
         with suppress(OSError):
             while count := await _receive(source, buffer):
-                wait = self._host.core.query.may_forward(trio.current_time())
+                wait = self._host.core.query.seconds_until_may_relay(trio.current_time())
                 if wait == NEVER:
                     break  # our budget is spent
                 await trio.sleep(wait)

@@ -107,7 +107,7 @@ class Deliveries:
             for each in dict.fromkeys((subject_of(name), name)):
                 self._mark(ArtifactKey(kind, origin, each))
         elif isinstance(event, NodeRetired) and self._destinations:
-            keys = self._engine.core.query.concerned_by_retiring(event.name)
+            keys = self._engine.core.query.artifacts_affected_by_retiring(event.name)
             self._is_all_stale |= keys is None
             self._retired.extend(keys or ())
             self._stale.set()

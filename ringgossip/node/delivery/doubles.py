@@ -126,7 +126,7 @@ class Doubles:
                 yield visible.key
 
     def _is_found(self, record: Record) -> bool:
-        if record.origin == self._name and self._query.is_of_earlier_folder(record):
+        if record.origin == self._name and self._query.is_from_earlier_data_folder(record):
             return False  # It has no first path.
         is_current = self._query.is_current_name(record.key)
         slots = ((planner, planner.slot_of(record.key)) for planner in self._planners())
@@ -143,7 +143,7 @@ class Doubles:
         return await self._thread.call(partial(overlap, games, other, is_same_name=is_same_name))
 
     async def _games_of(self, record: Record) -> Games:
-        is_ours = record.origin == self._name and not self._query.is_of_earlier_folder(record)
+        is_ours = record.origin == self._name and not self._query.is_from_earlier_data_folder(record)
         games = await self._thread.call(partial(games_of, record, self._store, is_ours=is_ours))
         put_newest(self._marks, record.root, tuple(games.all_marks), _MAX_REMEMBERED)
         return games
@@ -182,7 +182,9 @@ class Doubles:
         searches = is_same_name and not (second.is_jsonl and second.lacks_line == other.probe)
         if second.marks is not None and not searches and second.marks.isdisjoint(other.all_marks):
             return False
-        held = (record for record in self._query.held(second.key) if record.root.hex() == second.root)
+        held = (
+            record for record in self._query.claimed_versions(second.key) if record.root.hex() == second.root
+        )
         file = next(map(self._store.path_of, held), None) or second.path  # A copy outlives its replica.
         try:
             games = await self._thread.call(partial(games_in, file, is_jsonl=second.is_jsonl))

@@ -100,4 +100,4 @@ class HiddenGames:
 
     def _left_elsewhere(self) -> list[Record]:
         left = (record for records in self._elsewhere.values() for record in records)
-        return [record for record in left if not self._query.is_covered(record)]
+        return [record for record in left if not self._query.has_data_of(record)]

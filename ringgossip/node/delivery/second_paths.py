@@ -126,7 +126,7 @@ class SecondPaths:
                 continue
             self._by_first.setdefault(slot.path, set()).add(path)
             self._mark(slot)
-            record = next(filter(entry.holds, self._query.held(entry.key)), None)
+            record = next(filter(entry.holds, self._query.claimed_versions(entry.key)), None)
             if record is not None:
                 self._watch(path, self._second_file(path, entry, record.size, record.is_jsonl))
             elif entry.contents and not entry.is_link:
@@ -144,8 +144,8 @@ class SecondPaths:
                 )
                 self._by_first.setdefault(slot.path, set()).add(path)
         own = self._own_key(slot)
-        held = [] if own is None else self._query.held(own)
-        has_own_earlier = any(map(self._query.is_of_earlier_folder, held))
+        held = [] if own is None else self._query.claimed_versions(own)
+        has_own_earlier = any(map(self._query.is_from_earlier_data_folder, held))
         ours = self._own_file(slot)
         may_displace = ours is not None and self._doubles.note_own_file(ours.key)
         if slot.path in self._by_first or has_own_earlier or may_displace:
@@ -197,7 +197,7 @@ class SecondPaths:
         """Return the version that this data folder has published under a slot's name."""
         own = self._own_key(slot)
         visible = None if own is None else self._query.visible(own)
-        return None if visible is None or self._query.is_of_earlier_folder(visible) else visible
+        return None if visible is None or self._query.is_from_earlier_data_folder(visible) else visible
 
     def _shared_paths(self, key: ArtifactKey) -> list[Path]:
         shares = (share for share in self._engine.config.share if share.kind == key.kind)
@@ -206,7 +206,7 @@ class SecondPaths:
     def _awaits_publication(self, key: ArtifactKey) -> bool:
         """Return whether a shared folder has a file of this name that we have not published. Blocks."""
         newest = self._query.record(key)
-        if newest is None or not self._query.is_of_earlier_folder(newest):
+        if newest is None or not self._query.is_from_earlier_data_folder(newest):
             return False
         return any(os.path.isfile(path) for path in self._shared_paths(key))  # noqa: PTH113  never raises
 

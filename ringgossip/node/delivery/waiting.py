@@ -276,7 +276,9 @@ class WaitForAll:
         return "it has not arrived; see `ringgossip explain`"
 
     def _due(self, folder: Destination, slot: Slot) -> list[Record]:
-        return self._query.candidates(slot, folder.planner.entry(slot), trio.current_time(), all_here=True)
+        return self._query.delivery_candidates(
+            slot, folder.planner.entry(slot), trio.current_time(), all_here=True
+        )
 
     async def _wait(self, folder: Destination, slot: Slot) -> None:
         planner, path, target = folder.planner, folder.folder / slot.path, None

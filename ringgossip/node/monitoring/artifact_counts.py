@@ -30,7 +30,7 @@ class ArtifactCounts:
         if len(self._changed) > _MAX_CHANGED:
             self._valid_until = None
         elif isinstance(event, NodeRetired):
-            keys = self._query.concerned_by_retiring(event.name)
+            keys = self._query.artifacts_affected_by_retiring(event.name)
             if keys is None or len(keys) > _MAX_CHANGED:
                 self._valid_until = None
             else:

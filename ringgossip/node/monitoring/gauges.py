@@ -20,7 +20,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
     assert ours is not None
     states = Counter(member.state for member in query.recent_members(now))
     # Alerts use the age, so that leaves out the time for which repair awaits a holder.
-    below, oldest = query.count_short(), query.longest_shortage(now)
+    below, oldest = query.count_under_replicated(), query.longest_shortage(now)
     breakers = Counter(breaker.state for _, breaker in query.breaker_views(now))
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
@@ -38,7 +38,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
         "healthy": ("1 unless this peer cannot do its work", float(healthy.healthy)),
         "degraded": ("1 if this peer needs attention", float(healthy.status != HEALTHY)),
         "artifacts": ("Artifacts that are listed", float(healthy.details["artifacts"])),
-        "artifacts_missing": ("Artifacts wanted here and not complete", float(query.missing())),
+        "artifacts_missing": ("Artifacts wanted here and not complete", float(query.missing_version_count())),
         "artifacts_lost": (
             "Listed artifacts that no living member holds",
             float(healthy.details["lost"]),

@@ -211,9 +211,9 @@ class Watch:
         """Return the current facts, without scanning the catalog."""
         engine, query, tally = self._engine, self._engine.core.query, self.tally
         members = query.recent_members(trio.current_time())
-        tally.flows(query.flowing())
+        tally.flows(query.flowing_downloads())
         stalled = next(iter(tally.stalled.items()), None)
-        if not (missing := query.missing()):
+        if not (missing := query.missing_version_count()):
             self._complete_at = trio.current_time()
         return Facts(
             node=engine.core.name,
@@ -224,7 +224,7 @@ class Watch:
             members_lost=tuple(member.name for member in members if member.state is MemberState.DEAD),
             seeds=query.seeds(),
             seeds_from_bucket=engine.config.bucket is not None and not engine.config.seeds,
-            refuses_members=bool(query.refused()),
+            refuses_members=bool(query.refused_members()),
             missing=missing,
             moving=self._moving(),
             disk_wait=self._disk_wait(),

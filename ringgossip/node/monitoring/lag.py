@@ -67,7 +67,7 @@ class NodeLag:
             return problem("lagging", text, "free some space on this disk")
         if self._query.awaits_disk(record.key) and self._sync_seconds() >= _SLOW_SYNC:
             return problem("lagging", text + self._sync_text(), _SPARE_THE_DISK)
-        if self._query.lag.is_overloaded:
+        if self._query.timer_lag.is_overloaded:
             return problem("lagging", text, "this peer gets too little CPU time: check the machine's load")
         return problem(
             "lagging", text, "if this lasts, check `ringgossip transfers`, the link and `bandwidth:`"
@@ -83,6 +83,6 @@ class NodeLag:
                 f"{text}: it is stopped or unreachable",
                 f"start the peer on {node}, or another node that wants {key.kind}",
             )
-        is_pulled = any(self._query.is_pulled(record.root) for record in self._query.held(key))
+        is_pulled = any(self._query.is_pulled(record.root) for record in self._query.claimed_versions(key))
         cause = "it is still being sent" if is_pulled else "no node is downloading it from here"
         return problem("lagging", f"{text}: {cause}", f"`ringgossip status` on {node} says more")

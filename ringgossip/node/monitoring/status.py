@@ -172,11 +172,11 @@ class Monitor:
             "sync": {
                 "strategy": self.config.strategy,
                 "interval_seconds": self.config.interval_seconds,
-                "plans": {kind: plan_to_json(core.query.plan(kind)) for kind in KINDS},
+                "plans": {kind: plan_to_json(core.query.push_plan(kind)) for kind in KINDS},
                 "artifacts": health.details["artifacts"],
                 "held": held,
                 "missing": self.missing,
-                "lost": core.query.lost(),
+                "lost": core.query.lost_count(),
                 "transfers": len(core.query.pulls()),
                 "completed": outcomes.completed,
                 "failures": outcomes.failures,
@@ -234,7 +234,7 @@ class Monitor:
             "members_lost": list(facts.members_lost),
             "artifacts": listed,
             "missing": facts.missing,
-            "lost": self._engine.core.query.lost(),
+            "lost": self._engine.core.query.lost_count(),
             "recent_successes": facts.succeeded,
             "recent_failures": facts.failed,
             "recent_bad": facts.rejected,
@@ -281,7 +281,7 @@ class Monitor:
         if spent := self.budget_spent():
             text = f"{spent}: only critical artifacts are uploaded"
             found.append(problem("budget_spent", text, "wait, or raise `budget:` and send SIGHUP"))
-        if lost := core.query.lost():
+        if lost := core.query.lost_count():
             bucket = core.query.bucket_view(now)
             may_be_in_bucket = bucket.artifacts and not bucket.readers
             state = "on no living node, and no member can read the bucket" if may_be_in_bucket else "lost"
@@ -292,7 +292,11 @@ class Monitor:
     def report(self) -> None:
         """Give the core the problems and figures that other members show for this node."""
         core, delivered = self._engine.core, self.deliveries.to_json()
-        kept = [record for record in (*core.query.kept(), *core.query.undo_copies()) if not is_bundle(record)]
+        kept = [
+            record
+            for record in (*core.query.kept_older_versions(), *core.query.undo_copies())
+            if not is_bundle(record)
+        ]
         figures = {
             "delivered": delivered["count"],
             "not_delivered": delivered["blocked"],
@@ -372,7 +376,7 @@ class Monitor:
     @property
     def missing(self) -> int:
         """The number of wanted artifacts with no complete local copy."""
-        return self._engine.core.query.missing()
+        return self._engine.core.query.missing_version_count()
 
     def recent_members(self) -> list[Member]:
         """Return `members`, without ephemeral ones that have been gone for an hour."""
@@ -403,15 +407,15 @@ class Monitor:
 
     def held_back(self) -> tuple[str, str] | None:
         """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""
-        return self._engine.core.query.held_back(trio.current_time())
+        return self._engine.core.query.held_back_by_breakers(trio.current_time())
 
     def flowing(self) -> list[str]:
         """Return the artifacts whose chunks are arriving now."""
-        return self._engine.core.query.flowing()
+        return self._engine.core.query.flowing_downloads()
 
     def lacks_possible_copies(self) -> bool:
         """Return whether an artifact lacks a copy that the cluster is large enough for."""
-        return bool(self._engine.core.query.missing_copies(trio.current_time()))
+        return bool(self._engine.core.query.shortage_ages(trio.current_time()))
 
     def below_copies(self) -> tuple[int, float]:
         """Return the number of under-replicated artifacts, and the age in seconds of the oldest gap."""

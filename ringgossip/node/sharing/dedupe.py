@@ -297,9 +297,9 @@ class SharedCopies:
             self._engine.perform(self._engine.core.drain_relies_on(batch.values(), trio.current_time()))
             for name, original in batch.items():
                 # If the drain ends first, so does the flush that has called us.
-                while query.is_confirmed(original) is None:
+                while query.is_original_confirmed(original) is None:
                     await trio.sleep(_PLEDGE_POLL)
-                if not query.is_confirmed(original):
+                if not query.is_original_confirmed(original):
                     publish(name)
         return unconfirmed
 

@@ -76,14 +76,16 @@ class OldNames:
             self._search_again(name)
             return
         is_safe = query.is_safe(after, Purpose.DELETED_FILE)
-        may_withdraw = rename.may_withdraw and not has_earlier_files(before, query.held(before.key))
+        may_withdraw = rename.may_withdraw and not has_earlier_files(
+            before, query.claimed_versions(before.key)
+        )
         # What a holder keeps beside the last version may be an earlier file that we have forgotten.
         if is_safe and may_withdraw and not query.has_kept_versions(before.key.hash):
             await withdraw_renamed(self._publisher, before.key, after.name)
             self.pending.pop(name, None)
             return
         # The mark removes no copy, so a holder that is leaving will do. It may be the trainer.
-        is_held = is_safe or bool(query.confirmed_holders(after))
+        is_held = is_safe or bool(query.holders_of_this_or_later(after))
         is_overdue = now >= rename.verified_at + _PASSING_SECONDS or now < self.stopping_until
         if is_held and (is_overdue or not may_withdraw):
             self._engine.perform(self._engine.core.mark_renamed(before, now))

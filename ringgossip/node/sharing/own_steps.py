@@ -80,9 +80,9 @@ class OwnSteps:
     def _may_be_lost(self, record: Record) -> bool:
         """A machine that has just died still counts as a holder of what it had no time to send."""
         query = self._query
-        if query.is_ours(record) or query.holds(record) or not query.wanting(record):
+        if query.is_ours(record) or query.holds(record) or not query.our_verdict(record):
             return False
-        return list(map(query.name_of, query.confirmed_holders(record))) == [record.origin]
+        return list(map(query.name_of, query.holders_of_this_or_later(record))) == [record.origin]
 
     async def partial_folders(self, point: ResumePoint) -> dict[Path, str]:
         """Return the folders here that a program would prefer to that point, each with what it lacks."""

@@ -32,7 +32,7 @@ class MembershipVerbs:
             Member(each.peer, each.name, each.state.value, each.boot, each.incarnation, each.facts)
             for each in self._engine.core.query.members()
         ]
-        long_gone = self._engine.core.query.long_gone(trio.current_time())
+        long_gone = self._engine.core.query.long_gone_members(trio.current_time())
         for member in members:
             member["breakers"] = breakers.get(member.name, {})
             member["long_gone"] = member.name in long_gone
@@ -80,7 +80,7 @@ class MembershipVerbs:
         core = self._engine.core
         extension, effects = core.extend(order, trio.current_time())
         self._engine.perform(effects)
-        not_after = max(extension.not_after, core.query.token_end(extension.token))
+        not_after = max(extension.not_after, core.query.token_expiry(extension.token))
         return Extended(extension.token, not_after, [])
 
     def new_gossip_key(self, order: bytes) -> list[str]:

@@ -203,7 +203,7 @@ class SyncVerbs:
         for folder in self._shares.folders():
             if not engine.closed:
                 await folder.end_replaced()
-        while not engine.closed and engine.core.query.is_ending_names():
+        while not engine.closed and engine.core.query.has_unsent_name_ends():
             await trio.sleep(_ROTATION_POLL)
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:

@@ -65,7 +65,7 @@ class Auditor:
         elif now >= self._search_at:
             self._search_at = now + _DRAIN_POLL
             if not self._for_drain and self._access.reading.works:
-                self._for_drain.extend(placement.unsecured)
+                self._for_drain.extend(placement.short_in_drain)
         out: Out = []
         while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
             out += self._audit_for_drain(self._for_drain.popleft(), now)
@@ -73,9 +73,9 @@ class Auditor:
 
     def _audit_for_drain(self, held: Record, now: float) -> Out:
         """Audit the stored version on which the drain of `held` would rely."""
-        if held not in self._placement.unsecured:
+        if held not in self._placement.short_in_drain:
             return []
-        is_exact = bool(self._placement.unsecured[held])  # No later version stands in for this one.
+        is_exact = bool(self._placement.short_in_drain[held])  # No later version stands in for this one.
         if self._contents.evidence(held, is_exact=is_exact) is not Holder.BUCKET_READABLE:
             return []
         stored = held if is_exact else self._newest_stored(held)

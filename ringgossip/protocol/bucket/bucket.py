@@ -187,7 +187,7 @@ class BucketMachine:
 
     # --- the first read; `BucketProgressed` follows whenever one of these answers may have changed ---
 
-    def awaited(self, kind: str, name: str, now: float) -> Out:
+    def prioritise_name(self, kind: str, name: str, now: float) -> Out:
         """Read the records of a name before the others, and fetch it first, because a caller waits for it."""
         if self.first_read.awaited(kind, name):
             self._due = now
@@ -264,7 +264,7 @@ class BucketMachine:
             if self._membership.name_of(sender) == newest.origin and stored == entry == entry_of(newest):
                 out += self._verification.read_back(newest, sender, now)
         elif message.action == wire.HURRY:
-            self.uploads.changed(newest, now, urgent=True)
+            self.uploads.on_artifact_changed(newest, now, urgent=True)
             self.fetches.hurried(newest.key, now)
         # The sender's belief about the bucket may be out of date.
         believes_stored = message.action in (wire.FETCH, wire.VERIFY)

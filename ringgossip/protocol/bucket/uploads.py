@@ -153,7 +153,7 @@ class Uploads:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def changed(self, record: Record, now: float, urgent: bool = False) -> None:
+    def on_artifact_changed(self, record: Record, now: float, urgent: bool = False) -> None:
         """Check an artifact, because its record, our copy or the bucket's has changed."""
         key_hash = record.key.hash
         self._successors.changed(record)
@@ -168,13 +168,13 @@ class Uploads:
             pending.versions.add(record.sequence, now, held=self._contents.sequence(record.key))
             self._deadlines.set(("", key_hash), now)
 
-    def progressed(self, record: Record, now: float) -> None:
+    def on_stored_version_changed(self, record: Record, now: float) -> None:
         """Handle a change of the bucket's newest version of an artifact."""
         if (pending := self._pending.get(record.key.hash)) is not None:
             pending.since = now
             pending.attempts = 0
         if pending is not None or self._gaps.is_incomplete(record):
-            self.changed(record, now)
+            self.on_artifact_changed(record, now)
         for key_hash in reversed(self._worth_rechecking()):
             del self._deferred[key_hash]
             self._deadlines.set(("", key_hash), now)
@@ -195,7 +195,7 @@ class Uploads:
             return True
         if self._gaps.lacking(newest) != record or not self._holders.is_ours_to_write(record):
             return False
-        self.changed(record, now, urgent=True)
+        self.on_artifact_changed(record, now, urgent=True)
         return self._pending[record.key.hash].not_before == -NEVER  # Give up after a failure.
 
     def rescan(self) -> None:
@@ -238,7 +238,7 @@ class Uploads:
                 self._access.fixed(_fault_key(job))
                 self._access.retry(now)  # A full bucket may have room again.
         self._versions.release(record)
-        self.changed(record, now)
+        self.on_artifact_changed(record, now)
         for affected in (key_hash, *self._worth_rechecking()):
             out += self._decide(affected, now)  # at once, so that a drain sees what is left
         return out
@@ -681,7 +681,7 @@ class Uploads:
         if not batch:
             self._scan = None
         for record in filter(self._gaps.is_incomplete, batch):
-            self.changed(record, now)
+            self.on_artifact_changed(record, now)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

@@ -44,7 +44,7 @@ class Verification:
         if self.is_verified(record, now) or now < self._asked_at.get(entry, -NEVER) + _ASK_AGAIN:
             return []
         if not self._contents.has_exactly(record):
-            self._uploads.changed(record, now, urgent=True)
+            self._uploads.on_artifact_changed(record, now, urgent=True)
             self._asked_at[entry] = now - 0.8 * _ASK_AGAIN  # Check for the upload more often.
             return []
         self._asked_at[entry] = now

@@ -19,7 +19,10 @@ class Archiving:
     def __init__(
         self, catalog: Catalog, *, is_needed: Callable[[Record], bool], is_busy: Callable[[ArtifactKey], bool]
     ) -> None:
-        """A record stays while it `is_needed`; call `consider` when that ends. A busy one is tried again."""
+        """A record stays while it `is_needed`; call `schedule_check` when that ends.
+
+        A busy one is tried again.
+        """
         self._catalog = catalog
         self._is_needed = is_needed
         self._is_busy = is_busy
@@ -28,7 +31,7 @@ class Archiving:
         self._due = NEVER
         self._not_before = -NEVER
 
-    def consider(self, record: Record, now: float) -> None:
+    def schedule_check(self, record: Record, now: float) -> None:
         """Check an artifact soon, because it has ended or no longer needs its record."""
         newest = self._catalog.in_memory(record.key.hash)
         if newest is not None and self._catalog.unlisted(newest):
@@ -65,7 +68,7 @@ class Archiving:
             self._due = min(self._due, now + _DELAY)
         return [ArchiveRecords(entries)] if entries else []
 
-    def stored(self, records: Iterable[Record] | None, now: float) -> None:
+    def on_records_stored(self, records: Iterable[Record] | None, now: float) -> None:
         """Drop the records that the driver has stored from memory; None: the write failed."""
         written, self._writing = self._writing, []
         if records is None:

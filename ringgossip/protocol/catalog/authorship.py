@@ -139,7 +139,7 @@ class Authorship:
         self._membership = context.membership
         self._fresh = fresh
         self._too_full: dict[ArtifactKey, _TooFull] = {}
-        self.informed = False  # The first exchange has ended, or we stopped waiting for it.
+        self.is_past_first_exchange = False  # The first exchange has ended, or we stopped waiting for it.
         self._started = context.started_at
         self._alone_since = context.started_at
         self._held_back: deque[Draft] = deque()
@@ -150,16 +150,16 @@ class Authorship:
     @property
     def ready(self) -> bool:
         """Whether publishing is allowed; a fresh store first waits for one catalog exchange."""
-        return self.informed or not self._fresh
+        return self.is_past_first_exchange or not self._fresh
 
     def publish(self, draft: Draft, now: float) -> Out:
         """Number, sign and persist a publication."""
         needs_catalog = self._fresh or (draft.life.preexisting and not draft.amends)
-        if needs_catalog and (not self.informed or self._is_reading(draft.kind, draft.name)):
+        if needs_catalog and (not self.is_past_first_exchange or self._is_reading(draft.kind, draft.name)):
             if len(self._held_back) + len(self._unread) >= 100_000:
                 reason = "too many publications wait for the first exchange"
                 return [PublishRefused(draft.ticket, reason, again=True)]
-            (self._unread if self.informed else self._held_back).append(draft)
+            (self._unread if self.is_past_first_exchange else self._held_back).append(draft)
             return self.wake(now)
         self._is_expired = self._has_token_expired(now)
         if not draft.life.published_at:
@@ -371,7 +371,7 @@ class Authorship:
         out = self._note_dropped(record, draft.life)
         if not is_version and known is not None and known.store != self._store:
             # It gets our store id, but its file was never here.
-            return [*out, *self._flags.detach(key, record.sequence), Persist(record)]
+            return [*out, *self._flags.mark_detached(key, record.sequence), Persist(record)]
         if known is not None and replaces_model(known, draft):
             return [*out, *self._persisting(record), *self._flags.note_replaced(known)]
         return out + self._persisting(record)
@@ -390,7 +390,7 @@ class Authorship:
             may = ", ".join(certificate.may or ())
             reason = f"{key.origin} may publish only {may}: {certificate.renewal}, with other rights (--may)"
             return PublishRefused(draft.ticket, reason)
-        if draft.is_undated and self.is_blind and certificate.grant is not None:
+        if draft.is_undated and self.is_unaware_of_catalog and certificate.grant is not None:
             reason = "it may be an old copy, so it waits until this node knows the cluster's models"
             return PublishRefused(draft.ticket, reason, again=True)
         rival = self._top(key.kind, key.name) if draft.is_undated and stamp != LEFTOVER_STAMP else None
@@ -469,7 +469,7 @@ class Authorship:
         life = draft.life.resumed(last)
         return replace(draft, life=life if is_live else life._replace(earlier_runs=b""))
 
-    def archived(self, key: ArtifactKey) -> None:
+    def on_record_archived(self, key: ArtifactKey) -> None:
         """Forget a name that has ended. If it is used again, that version begins a run."""
         self._resumed.pop(key, None)
 
@@ -553,7 +553,11 @@ class Authorship:
         is_live = KINDS[known.kind].live
         if not is_live and self._catalog.latest(known.kind, known.name) != known:
             return True  # Another node published this name later; publishing makes ours current again.
-        if known.life.preexisting and not draft.life.preexisting and (self.is_blind or not is_live):
+        if (
+            known.life.preexisting
+            and not draft.life.preexisting
+            and (self.is_unaware_of_catalog or not is_live)
+        ):
             # Sign that it is deliberate now: an earlier end of it may turn up, or a reader have a newer file.
             return True
         return known.life.versions != draft.life.versions or known.life.lifetime != draft.life.lifetime
@@ -567,7 +571,7 @@ class Authorship:
         queue.writing = None
         return ticket
 
-    def again(self, key: ArtifactKey) -> Out:
+    def renumber_overtaken(self, key: ArtifactKey) -> Out:
         """Renumber a record that was overtaken, while being persisted, by one from our previous store."""
         queue = self._queues[key]
         assert queue.requested is not None
@@ -638,7 +642,7 @@ class Authorship:
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 
     @property
-    def is_blind(self) -> bool:
+    def is_unaware_of_catalog(self) -> bool:
         """Whether `judge_again` has yet to be called."""
         return self._blind is not None
 
@@ -698,7 +702,7 @@ class Authorship:
         return [effect for draft in drafts for effect in self.publish(draft, now)]
 
     def _release(self, now: float) -> Out:
-        self.informed = True
+        self.is_past_first_exchange = True
         out: Out = []
         while self._held_back:
             out += self.publish(self._held_back.popleft(), now)

@@ -179,7 +179,7 @@ class Choice:
 
     def _is_skipped(self, record: Record) -> bool:
         """A lone node does not download what its own clock calls expired, so no rival may wait for that."""
-        return self._rules.is_overdue(record) and self.readable(record) is None
+        return self._rules.has_unconfirmed_expiry(record) and self.readable(record) is None
 
     def awaited(self, slot: Slot, delivered: Entry | None, now: float) -> Record | None:
         """Return another node's version that `delivery` would choose if this node had every replica."""

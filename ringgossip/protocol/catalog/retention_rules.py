@@ -155,7 +155,7 @@ class RetentionRules:
 
     # --- passes -----------------------------------------------------------------------------------
 
-    def changed(self, record: Record | None, now: float) -> None:
+    def schedule_pass(self, record: Record | None, now: float) -> None:
         """Schedule a pass after a record was admitted or copied; None: after the rules changed."""
         if record is not None and record.origin == self._name and self._own is not None:
             self._own[record.key] = None
@@ -166,7 +166,7 @@ class RetentionRules:
                 self._changed[record.key] = None
             self._due = min(self._due, now + _DELAY)
 
-    def archived(self, key: ArtifactKey) -> None:
+    def on_record_archived(self, key: ArtifactKey) -> None:
         """Forget a name that has ended."""
         if self._own is not None:
             self._own.pop(key, None)
@@ -262,7 +262,9 @@ class RetentionRules:
 
     def knows_own_records(self, now: float) -> bool:
         """After a restore, our records are outdated until the first exchange."""
-        return self._authorship.ready and (self._authorship.informed or now >= self._started + ALONE)
+        return self._authorship.ready and (
+            self._authorship.is_past_first_exchange or now >= self._started + ALONE
+        )
 
     def _listed(self) -> list[Record]:
         if self._own is None:

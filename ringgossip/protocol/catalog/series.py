@@ -33,7 +33,7 @@ class Series:
         if record.series and record.life.newest and not self._catalog.unlisted(record):
             self._members.setdefault((record.kind, record.series), {})[record.key] = None
 
-    def admitted(self, record: Record) -> Out:
+    def on_record_admitted(self, record: Record) -> Out:
         """Handle a new record; return `Expired` for each member that its cutoff ends."""
         self._add(record)
         if not (record.series and record.life.cutoff):
@@ -51,7 +51,7 @@ class Series:
             del self._members[record.kind, record.series][member.key]
         return [Expired(member) for member in ended]
 
-    def archived(self, key: ArtifactKey) -> None:
+    def on_record_archived(self, key: ArtifactKey) -> None:
         """Forget a pointer that has ended."""
         self._pointers.pop(key, None)
         self._named_paths.pop(key, None)

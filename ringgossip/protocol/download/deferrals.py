@@ -66,7 +66,7 @@ class Deferrals:
         wait = self._waits.get(key)
         if record.size > SMALL or (wait is not None and wait.tries >= TRIES):
             return False
-        if not any(map(self._rules.is_outside, holders)):
+        if not any(map(self._rules.is_in_other_zone, holders)):
             return False
         if any(zones.is_reliable(peer, record, now) for peer in holders):
             return False

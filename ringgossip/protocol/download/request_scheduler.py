@@ -333,7 +333,7 @@ class RequestScheduler:
     def _note_asked(self, source: ChunkSource, now: float) -> None:
         """Record a request to this source; for a half-open breaker, it is the single trial."""
         self.engaged[source.peer] = source
-        if source.rtt >= LOCAL_RTT or self._rules.is_outside(source.peer):
+        if source.rtt >= LOCAL_RTT or self._rules.is_in_other_zone(source.peer):
             self._lag.long_link_used(now)
         self._breakers.tried(source.peer, BY_ASKING, now)
         source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
@@ -581,7 +581,7 @@ class RequestScheduler:
         pull.asked_last = now
         self.charge(source, pull.root, amount, now)
         word = PRIORITIES.index(priority)
-        deltas = compressed and self._rules.may_name_bases(source.peer, pull.record)
+        deltas = compressed and self._rules.may_request_deltas(source.peer, pull.record)
         bases = pull.bases(indices) if deltas else b""
         referred = pull.referrals[source.peer].in_vain if source.peer in pull.referrals else 0
         wanted = GetChunks(
@@ -616,7 +616,9 @@ class RequestScheduler:
         for place in pages:
             pull.pages_asked[place] = source.peer
         levels, indices = zip(*pages, strict=True)
-        deltas = self._rules.compresses(source.peer) and self._rules.may_name_bases(source.peer, pull.record)
+        deltas = self._rules.compresses(source.peer) and self._rules.may_request_deltas(
+            source.peer, pull.record
+        )
         bases = pull.page_bases(pages) if deltas else b""
         return [Send(source.peer, GetPages(self._request, pull.root, levels, indices, bases), LINK)]
 

@@ -114,7 +114,7 @@ class Transfer:
             wanters=wanters,
             sources=scheduler.sources,
             review=scheduler.zones.review,
-            is_inside=rules.is_inside,
+            is_inside=rules.is_in_our_zone,
             lag=lag,
         )
         self._supply = supply = Supply(
@@ -347,7 +347,7 @@ class Transfer:
         record = self.backlog.queue.get(key) if parked is None else parked.record
         if record is None or not self._supply.confirmed(peer, record):
             return []
-        is_awaited = self.backlog.queue.is_deferred(key) and self._rules.is_inside(peer)
+        is_awaited = self.backlog.queue.is_deferred(key) and self._rules.is_in_our_zone(peer)
         if parked is None and not is_awaited and self._supply.name_of(peer) != record.origin:
             return []  # only the origin's confirmation changes its position in the queue
         self.backlog.enqueue(record, now)

@@ -67,7 +67,7 @@ class Zones:
 
     def importers(self, record: Record) -> list[PeerId]:
         """Return the nodes of our zone that import a version, in the order that all of them compute."""
-        return self._ranked(filter(self._rules.is_inside, self._pullers(record)), record)
+        return self._ranked(filter(self._rules.is_in_our_zone, self._pullers(record)), record)
 
     def _ranked(self, peers: Iterable[PeerId], record: Record) -> list[PeerId]:
         return sorted(peers, key=lambda peer: rendezvous(record.key.hash, peer, 1.0))[:_MAX_IMPORTERS]
@@ -75,7 +75,7 @@ class Zones:
     def is_reliable(self, peer: PeerId, record: Record, now: float) -> bool:
         """Return whether a peer is a linked neighbour that serves us, and is neither slow nor suspected."""
         source = self._sources.get(peer)
-        if source is None or not self._rules.is_inside(peer) or self._suspected(peer):
+        if source is None or not self._rules.is_in_our_zone(peer) or self._suspected(peer):
             return False
         refuses = now < max(source.held_until, source.spent_until) or source.withholds(record.kind, now)
         return not refuses and not source.strikes and now >= source.slow_until
@@ -93,7 +93,7 @@ class Zones:
 
     def outside_rate(self, holders: Iterable[PeerId]) -> float:
         """Return the best rate that was measured from one of these peers in another zone; 0 if none was."""
-        sources = filter(None, map(self._sources.get, filter(self._rules.is_outside, holders)))
+        sources = filter(None, map(self._sources.get, filter(self._rules.is_in_other_zone, holders)))
         rate = max((source.meter.rate for source in sources), default=0.0)
         return min(rate, self._rules.settings.bandwidth.receive_bytes_per_second or NEVER)
 
@@ -102,7 +102,7 @@ class Zones:
     def allowed(self, pull: Pull, peer: PeerId, now: float) -> int:
         """Return the set of chunks that may be requested from a peer."""
         stripes = pull.stripes
-        if stripes is None or now < stripes.open_until or not self._rules.is_outside(peer):
+        if stripes is None or now < stripes.open_until or not self._rules.is_in_other_zone(peer):
             return ALL
         if not self.applies(pull.record):
             return ALL
@@ -169,7 +169,7 @@ class Zones:
                     linked.append(peer)
         if self._is_young(stripes, now) or any(peer not in contacted for peer in linked):
             pull.search_at = min(pull.search_at, now + self._settings.zone_wait / 4)
-        near = nearest(self._me, filter(self._rules.is_inside, self._sources), self._settings.neighbours)
+        near = nearest(self._me, filter(self._rules.is_in_our_zone, self._sources), self._settings.neighbours)
         # A repeated `Interest` shows whether an importer has begun, before its first chunk has arrived.
         silent = [peer for peer in (*linked, *unlinked) if peer not in pull.holders]
         new = [peer for peer in (*linked, *unlinked, *near) if peer not in contacted]
@@ -223,7 +223,7 @@ class Zones:
     def _idle_outside(self, pull: Pull) -> int:
         """Return the chunks that other zones offer; none while we are still importing from there."""
         offered = 0
-        for peer in filter(self._rules.is_outside, pull.holders):
+        for peer in filter(self._rules.is_in_other_zone, pull.holders):
             if self._open_asks(pull, peer):
                 return 0
             offered |= ALL if peer in pull.referrals else pull.holders[peer]
@@ -232,7 +232,7 @@ class Zones:
     def _overdue(self, pull: Pull, asked_before: float) -> list[ChunkSource]:
         """Return the neighbours that have yet to answer a request from before this time."""
         overdue = []
-        for peer in filter(self._rules.is_inside, pull.holders):
+        for peer in filter(self._rules.is_in_our_zone, pull.holders):
             asks = self._open_asks(pull, peer)
             if asks and asks[0].asked_at < asked_before:
                 overdue.append(self._sources[peer])

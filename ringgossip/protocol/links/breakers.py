@@ -113,7 +113,7 @@ class Breakers:
             return []  # Emit an event only when the breaker first opens, not when it reopens.
         return [Tell(BreakerOpened(self._name_of(peer), route, length, breaker.reason))]
 
-    def undecided(self, peer: PeerId, route: str) -> None:
+    def end_trial_undecided(self, peer: PeerId, route: str) -> None:
         """End a trial without a verdict: it failed, but the peer itself may be down."""
         breaker = self._breakers.get((peer, route))
         if breaker is not None:
@@ -126,7 +126,7 @@ class Breakers:
             return []
         return [Tell(BreakerClosed(self._name_of(peer), route))]
 
-    def reachable(self, peer: PeerId, now: float) -> bool:
+    def allow_immediate_trial(self, peer: PeerId, now: float) -> bool:
         """Allow an immediate trial on a peer that is reachable again; return whether a breaker was open."""
         found = False
         for (other, _), breaker in self._breakers.items():

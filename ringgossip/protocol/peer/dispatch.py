@@ -140,7 +140,7 @@ _MESSAGES: dict[type, _Row] = {
     ),
     **_message(_ABOUT_BUCKET, lambda m, msg, peer, _, now: m.bucket.receive(msg, peer, now)),
     # Requests.
-    **_message([wire.Offer], lambda m, msg, peer, _, now: m.offers.heard(msg, peer, now)),
+    **_message([wire.Offer], lambda m, msg, peer, _, now: m.offers.on_offer_received(msg, peer, now)),
     **_message([wire.EarlierOffer], on_remote_copies.on_older_version_offered),
     **_message([wire.OfferAnswered], on_remote_copies.on_offer_answered),
     **_message([wire.SyncWanted], lambda m, msg, peer, _, now: m.offers.list_for(msg, peer, now)),
@@ -179,7 +179,7 @@ _NOTICES: dict[type, _Row] = {
     **_notice(core.RemoveCopy, on_copies.remove),
     **_notice(
         core.ReadableHere,
-        lambda m, notice, now: m.requests.answered(m.me, entry_of(notice.record), "present", now),
+        lambda m, notice, now: m.requests.on_offer_answered(m.me, entry_of(notice.record), "present", now),
     ),
     **_notice(core.UnreadableHere, on_copies.on_shared_copy_unreadable),
     **_notice(core.BucketNeeded, lambda m, notice, now: m.bucket.fetches.needed(notice, now)),

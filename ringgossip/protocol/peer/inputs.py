@@ -125,7 +125,7 @@ class PeerCore:
     def start(self, now: float) -> list[Effect]:
         """Join the cluster, and start downloading the wanted versions that we lack."""
         m = self.machines
-        m.retention_rules.changed(None, now)
+        m.retention_rules.schedule_pass(None, now)
         m.bucket.start(now)
         m.batches.start(now)
         m.older_version_repair.schedule_round(now)
@@ -147,7 +147,7 @@ class PeerCore:
         is_large_catalog = pause_between_passes > 0
         for record in m.catalog.records():
             if m.catalog.unlisted(record):
-                m.archiving.consider(record, now)
+                m.archiving.schedule_check(record, now)
                 continue
             # Many small files would delay our first answer. The first rescan finds them, in batches.
             can_wait = is_large_catalog and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
@@ -191,7 +191,7 @@ class PeerCore:
         if settings.keep != old_keep:
             m.eviction.on_keep_reloaded(now)
         m.keep.tick(now)
-        m.retention_rules.changed(None, now)
+        m.retention_rules.schedule_pass(None, now)
         m.trash.on_limits_changed(now)
         out += m.serving.set_limits(settings.bandwidth.send_bytes_per_second, settings.budget, now)
         m.forwarding.change(settings.forward, now)
@@ -384,7 +384,7 @@ class PeerCore:
         return finish(m, out, now)
 
     def drain_relies_on(self, originals: Iterable[Record], now: float) -> list[Effect]:
-        """Have the running drain confirm these versions of other authors; see `query.is_confirmed`."""
+        """Have the running drain confirm these other authors' versions; see `query.is_original_confirmed`."""
         self.machines.drain.rely_on(originals, now)
         return finish(self.machines, [], now)
 
@@ -397,7 +397,7 @@ class PeerCore:
         peer = m.membership.peer_named(event.node_id)
         if peer is not None:
             signal_name = next(name for name, kind in SIGNALS.items() if type(event) is kind)
-            out += m.unsent.say(peer, SignalTold(signal_name, event.node_id, event.config_key))
+            out += m.unsent_messages.say(peer, SignalTold(signal_name, event.node_id, event.config_key))
         return finish(m, out, now)
 
     # --- links ------------------------------------------------------------------------------------
@@ -530,7 +530,7 @@ class PeerCore:
         m = self.machines
         out: Out = []
         if m.bucket.is_loading():
-            out += m.bucket.awaited(draft.kind, draft.name, now)
+            out += m.bucket.prioritise_name(draft.kind, draft.name, now)
         if not draft.scanned:  # A scan may have published the same content just before.
             out += m.announcing.notify_all(ArtifactKey(draft.kind, m.name, draft.name))
         out += m.authorship.publish(draft, now)
@@ -752,7 +752,7 @@ class PeerCore:
         """Record that a chunk was sent, and that sending it took `seconds`."""
         m = self.machines
         m.count("chunk_bytes_sent", length)
-        if m.rules.is_outside(peer):
+        if m.rules.is_in_other_zone(peer):
             m.count("bytes_sent_to_other_zones", length)
         not_sent_before = m.serving.chunk_bytes_not_sent
         out = m.serving.chunk_sent(peer, request, index, length, now, seconds)

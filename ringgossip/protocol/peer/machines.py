@@ -51,9 +51,9 @@ from ringgossip.protocol.membership.node_metadata import (
 from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
+from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
-from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.reachability import Reachability
@@ -72,7 +72,7 @@ from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.departed_holders import DepartedHolders
 from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
-from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
+from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
@@ -163,7 +163,7 @@ class Machines:
             membership=self.membership,
             breakers=self.breakers,
             dialing=self.dialing,
-            unsent=self.unsent,
+            unsent=self.unsent_messages,
             clock=self.clock,
             catalog=self.catalog,
             flags=self.flags,
@@ -265,9 +265,9 @@ class Machines:
             linked=self.dialing.linked,
             now=self.started_at,
             boot=self.boot,
-            is_inside=self.rules.is_inside,
+            is_inside=self.rules.is_in_our_zone,
         )
-        self.unsent = Unsent(self.dialing.linked)
+        self.unsent_messages = Unsent(self.dialing.linked)
         self.reachability = Reachability(
             me=self.me, membership=self.membership, dialing=self.dialing, rng=self._rng
         )
@@ -317,8 +317,8 @@ class Machines:
             accepts_planes=self.rules.accepts_planes,
             is_wanted_by=self.rules.is_wanted_by,
             is_lasting=self.rules.is_lasting,
-            is_inside=self.rules.is_inside,
-            is_outside=self.rules.is_outside,
+            is_inside=self.rules.is_in_our_zone,
+            is_outside=self.rules.is_in_other_zone,
             lag=self.membership.lag,
             # `announcing` needs the held versions, which in turn stay while they are being served.
             has_late_holders=lambda record: self.announcing.has_late_holders(record),
@@ -384,7 +384,7 @@ class Machines:
             demand=self.demand,
             absent_holders=self.absent_holders,
             # `shared_storage` looks up the versions that we want; if that fails, we want our own copy.
-            is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
+            is_unreadable=lambda record, asked: self.shared_storage.must_download_instead(record, asked),
             # `keep` cancels the downloads that we no longer want, so it needs both `wants` and `transfer`.
             would_evict=lambda record: self.keep.skip_if_evictable(record),
             # `backups` needs the chosen holders, to remove a copy for which we are no longer chosen.
@@ -393,7 +393,7 @@ class Machines:
         self.offering = Offering(
             membership=self.membership,
             dialing=self.dialing,
-            unsent=self.unsent,
+            unsent=self.unsent_messages,
             rules=self.rules,
             placement=self.placement,
             wants=self.wants,
@@ -427,7 +427,7 @@ class Machines:
             tries=flag_rows.failed_tries(restored.flags),
             alive=self.membership.is_live,
             confirmed=self.replica_map.has_copy,
-            pullers=self.wants.pullers,
+            pullers=self.wants.chosen_holder_ids,
             wanters=self.audience.wanters,
             substitute=Substitution(self.catalog, self.flags, self.versions, self.fallbacks).substitute,
             bucket=self.pending_fetches,

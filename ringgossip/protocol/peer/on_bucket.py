@@ -103,17 +103,17 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     newest = m.catalog.with_key_hash(notice.key_hash)
     if newest is None:
         return []
-    m.archiving.consider(newest, now)
+    m.archiving.schedule_check(newest, now)
     key = newest.key
     out: Out = []
     if has_other_newest and key.origin == m.name:
         out += _report_own_version_stored(m, key)
     if previous_entry:
         m.lost_versions.on_copy_dropped(previous_entry, now)
-    m.bucket.uploads.progressed(newest, now)
+    m.bucket.uploads.on_stored_version_changed(newest, now)
     m.pending_fetches.check(key, now)
     m.bucket.kept.check(newest, now)
-    m.retention_rules.changed(newest, now)
+    m.retention_rules.schedule_pass(newest, now)
     if has_other_newest:
         out += m.lost_versions.on_copy_found(key, now)
     else:

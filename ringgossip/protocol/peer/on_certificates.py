@@ -100,7 +100,7 @@ def _on_name_retired(m: Machines, order: NodeCertificate, now: float) -> Out:
         m.series.restore()
         m.rules.rescan(now)
         m.lost_versions.schedule_full_scan(now)
-    m.retention_rules.changed(None, now)
+    m.retention_rules.schedule_pass(None, now)
     out += m.retirements.retired(order.name, now)
     out += _on_revocation(m, now)
     return out

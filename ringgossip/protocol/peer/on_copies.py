@@ -101,12 +101,12 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
         out.append(Tell(_shrank_event(previous, record)))
 
     # Notify the machines that wait for it, or that may now upload, remove or offer something.
-    m.offers.here(record.key)
+    m.offers.forget_offerers(record.key)
     update_indexes(m, record.key, now)
-    m.bucket.uploads.changed(record, now)
+    m.bucket.uploads.on_artifact_changed(record, now)
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
-    out += m.requests.held(m.me, record.key.hash, record.sequence, now)
+    out += m.requests.on_copy_confirmed(m.me, record.key.hash, record.sequence, now)
     m.expiry.schedule_sweep_for(record, now)
     newest_here = m.versions.visible(record.key) or record
     if newest_here.life.undoable:
@@ -191,7 +191,7 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
         out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:
         m.demand.forget(record.key)
-        out += m.flags.evict(record)
+        out += m.flags.mark_evicted(record)
     elif record.origin == m.name:
         # An author wants its own version back, whatever its role.
         m.demand.request(record.key, record.sequence, "high")
@@ -218,11 +218,11 @@ def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     holder_names = tuple(sorted(m.membership.name_of(holder) for holder in removal.holders))
     was_visible = m.versions.visible(record.key) == record
     # Other trainers have saved `best.pth` since, and this node delivers theirs: this author's is outranked
-    # (`policy/ranking.py`). The nodes that go on holding it may have only a later version than ours, so ours
-    # goes into the trash if it can, like an expired copy or one that was kept for `rollback`.
+    # (`policy/outranked_versions.py`). The nodes that go on holding it may have only a later version than
+    # ours, so ours goes into the trash if it can, like an expired copy or one that was kept for `rollback`.
     is_outranked = removal.cause is Cause.SURPLUS and m.rules.is_outranked_for(m.me, record)
     belongs_in_trash = is_outranked or removal.cause in (Cause.EXPIRED, Cause.UNDO_OVER)
-    goes_into_trash = belongs_in_trash and m.trash.takes(record)
+    goes_into_trash = belongs_in_trash and m.trash.would_accept(record)
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
     # an outranked copy, or one that its author has deleted and that is set aside here for `rollback`.
     was_delivered = was_visible and not is_outranked and not m.endings.is_set_aside(record.key)
@@ -251,7 +251,9 @@ def _stop_holding(m: Machines, removal: RemoveCopy, now: float, *, was_visible: 
         m.backups.on_copy_removed(removal, now)
         may_return = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
         if not may_return and not m.catalog.is_unlisted(record.key):
-            out += m.flags.evict(record)  # Without this flag we would download the listed version again.
+            out += m.flags.mark_evicted(
+                record
+            )  # Without this flag we would download the listed version again.
     if removal.cause is Cause.REDUNDANT:
         m.rules.on_predecessor_removed(now)
     out += m.older_version_repair.on_copy_removed(removal)
@@ -262,8 +264,8 @@ def _stop_holding(m: Machines, removal: RemoveCopy, now: float, *, was_visible: 
 def drop_superseded(m: Machines, now: float) -> Out:
     """Delete the versions that no claim keeps any more, or put them into the trash."""
     out: Out = []
-    for record in m.versions.drop_superseded(now, m.guard.is_superseded):
-        if m.trash.takes(record):
+    for record in m.versions.drop_superseded(now, m.guard.may_drop_as_superseded):
+        if m.trash.would_accept(record):
             out += m.trash.put(record, now)
         else:
             out.append(Drop(record))
@@ -277,7 +279,7 @@ def on_copy_dropped(m: Machines, record: Record, now: float) -> Out:
     m.eviction.on_copy_dropped(record)
     update_indexes(m, record.key, now)
     m.unsent_versions.recount(record.key)
-    m.archiving.consider(record, now)
+    m.archiving.schedule_check(record, now)
     m.lost_versions.on_copy_dropped(entry_of(record), now)
     remaining = m.versions.visible(record.key)
     if remaining is None:
@@ -311,5 +313,5 @@ def on_shared_copy_unreadable(m: Machines, notice: UnreadableHere, now: float) -
         code, fetch_effects = m.fetching.fetch(record, PRIORITIES.index("low"), None, now)
         out += fetch_effects
         if code:  # No download has begun: the version is present, or this node refuses it.
-            out += m.requests.answered(m.me, entry_of(record), code, now)
+            out += m.requests.on_offer_answered(m.me, entry_of(record), code, now)
     return out

@@ -68,7 +68,7 @@ def _admit(
     out += m.transfer.link_opened(peer, now)
     out += m.anti_entropy.link_opened(peer, now)
     m.shared_storage.scan_soon(now)
-    out += m.unsent.link_opened(peer)
+    out += m.unsent_messages.link_opened(peer)
     out += m.offers.link_opened(peer)
     out += m.bucket.link_opened(peer, now)
     out += m.requests.link_opened(peer, now)

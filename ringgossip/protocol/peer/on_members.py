@@ -106,7 +106,7 @@ def on_keep_limits_reached(m: Machines, notice: LimitsReached, now: float) -> Ou
 
 def retry_peer(m: Machines, peer: PeerId, now: float) -> Out:
     """Retry a peer that is known to be reachable, without waiting for its breakers."""
-    was_breaker_open = m.breakers.reachable(peer, now)
+    was_breaker_open = m.breakers.allow_immediate_trial(peer, now)
     if not was_breaker_open:
         return []
     m.dialing.member_up(peer, now)
@@ -116,7 +116,7 @@ def retry_peer(m: Machines, peer: PeerId, now: float) -> Out:
 def on_route_failed(m: Machines, failure: RouteFailed, now: float) -> Out:
     """Count a route failure, but only for a member that is alive; membership handles the others."""
     if not m.is_alive(failure.peer):
-        m.breakers.undecided(failure.peer, failure.route)
+        m.breakers.end_trial_undecided(failure.peer, failure.route)
         return []
     return m.breakers.failed(failure.peer, failure.route, failure.reason, now, failure.in_use)
 
@@ -162,7 +162,7 @@ def on_signal(m: Machines, event: Signal, now: float) -> Out:
         # Connectivity is back, so do not wait for open breakers.
         for peer in _peers_reachable_again(m, event.node_id):
             out += retry_peer(m, peer, now)
-    out += m.signals.heard(event, now)
+    out += m.signals.on_signal(event, now)
     return out
 
 

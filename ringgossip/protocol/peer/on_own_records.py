@@ -36,7 +36,7 @@ def on_record_persisted(m: Machines, record: Record, now: float) -> Out:
         m.catalog.admit(record)
     if m.catalog.get(record.key) != record:
         # Another record of this artifact has entered the catalog while ours was being written.
-        return m.authorship.again(record.key)
+        return m.authorship.renumber_overtaken(record.key)
     out: Out = []
     has_new_content = before is not None and before.root != record.root
     if has_new_content:  # These two flags were about the previous file.
@@ -136,7 +136,7 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
     out = m.flags.pin(key, pinned)
     if pinned and key.origin != m.name:  # An author has deleted or offloaded its file on purpose.
         out += m.flags.forget_eviction(key)
-        m.rules.reconsider(record, now)
+        m.rules.rescan_artifact(record, now)
     m.expiry.schedule_sweep_for(record, now)
     m.keep.on_artifact_changed(key, now)
     m.eviction.on_pin_changed(now)

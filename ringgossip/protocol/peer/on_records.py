@@ -46,7 +46,9 @@ from ringgossip.wire.messages import Batch, Holding, Message, News, Records
 
 def on_heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
     """Compare a member's catalog root with ours. In an idle cluster they agree, which moves no deadline."""
-    may_resume_publishing = not m.authorship.ready or (m.authorship.is_blind and m.knows_catalog())
+    may_resume_publishing = not m.authorship.ready or (
+        m.authorship.is_unaware_of_catalog and m.knows_catalog()
+    )
     if not may_resume_publishing:
         agrees = m.anti_entropy.agrees(notice.peer, notice.root, now)
         # The outline is the catalog without the frequent updates of growing files, which spread in batches.
@@ -67,9 +69,9 @@ def resume_publishing(m: Machines, now: float) -> Out:
     Those that were held back are released after the first exchange. Those that did not wait are judged again.
     """
     out: Out = []
-    if m.anti_entropy.exchanges > 0 and not m.authorship.informed:
+    if m.anti_entropy.exchanges > 0 and not m.authorship.is_past_first_exchange:
         out += m.authorship.exchange_completed(now)
-    if m.authorship.is_blind and m.knows_catalog():
+    if m.authorship.is_unaware_of_catalog and m.knows_catalog():
         out += m.authorship.judge_again(now)
     return out
 
@@ -110,7 +112,7 @@ def on_batch_received(m: Machines, batch: Batch, sender: PeerId, source: Source,
     """Have the records of routine versions verified."""
     marks_end_of_answer = not batch.records
     if marks_end_of_answer:
-        m.batches.answered(sender)
+        m.batches.on_answer_complete(sender)
     offered = m.admission.offer(batch.records, sender)
     return _on_records_offered(m, offered, sender, now)
 
@@ -134,7 +136,7 @@ def on_records_verified(m: Machines, batch: int, reasons: tuple[str | None, ...]
             out += m.flags.mark_overtaken(before.key, before.root)
         if m.versions.is_ours(record):
             # We know all that this index wrote, so this record is from a lost disk, or from after a backup.
-            out += m.flags.detach(record.key, record.sequence)
+            out += m.flags.mark_detached(record.key, record.sequence)
         out.append(Persist(record, is_received=True))
         out += on_record_admitted(m, record, before, sender, now)
     for record in result.older:
@@ -162,10 +164,10 @@ def on_record_admitted(
     """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
     was_listed = before is not None and not m.catalog.unlisted(before)
     out = m.expiry.on_record_admitted(record, now)
-    out += m.series.admitted(record)
-    m.retention_rules.changed(record, now)
+    out += m.series.on_record_admitted(record)
+    m.retention_rules.schedule_pass(record, now)
     m.absent_holders.on_record_admitted(record, before, now)
-    m.bucket.uploads.changed(record, now)
+    m.bucket.uploads.on_artifact_changed(record, now)
     m.bucket.kept.check(record, now)
     if before is not None:
         out += _on_record_replaced(m, record, before, now)
@@ -189,7 +191,7 @@ def on_record_admitted(
         out += m.trash.on_record_superseded(record, before)
         out += _on_version_listed(m, record, before, sender, now)
     else:
-        out += m.requests.entered(record, now)
+        out += m.requests.on_record_admitted(record, now)
         out += on_artifact_ended(m, record, now)
     return out
 
@@ -199,7 +201,7 @@ def _on_record_replaced(m: Machines, record: Record, before: Record, now: float)
     m.older_records.on_record_replaced(before, record)
     out = m.undo.forget(record.key)
     if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
-        out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
+        out += m.flags.mark_evicted(record)  # An amendment brings back nothing that was offloaded or evicted.
     held = m.versions.visible(record.key)
     if held is not None and m.placement.is_irreplaceable(held):
         m.older_version_repair.schedule_round(now)
@@ -211,7 +213,7 @@ def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId |
     if not KINDS[record.kind].live:
         return m.rumors.tell(record, now, but=sender)
     m.outline.update(record)
-    out = m.batches.admitted(record, sender, now)
+    out = m.batches.on_record_admitted(record, sender, now)
     has_only_new_content = record.is_routine
     if not has_only_new_content:
         m.announcing.forget(record.key)
@@ -270,8 +272,8 @@ def _on_version_listed(
     out += _report_author_change(m, record, before)
     if m.wants.wants_now(record, now):
         out += m.transfer.want(record, now)
-    out += m.offers.entered(record, now)
-    out += m.requests.entered(record, now)
+    out += m.offers.on_record_admitted(record, now)
+    out += m.requests.on_record_admitted(record, now)
     out += m.shared_storage.on_record_admitted(record, now)
     return out
 
@@ -314,7 +316,7 @@ def _report_author_change(m: Machines, record: Record, before: Record | None) ->
     latest = others[0]
     if latest.root == record.root:
         return []  # Readers notice no change.
-    if m.authorship.is_blind and not m.versions.held_sequence(latest.key):
+    if m.authorship.is_unaware_of_catalog and not m.versions.held_sequence(latest.key):
         return []  # A newcomer does not report the cluster's past.
     if before is not None and is_older(latest, before):
         return []  # this origin's previous version was already current
@@ -390,7 +392,7 @@ def on_artifact_ended(m: Machines, record: Record, now: float) -> Out:
     m.outline.update(_newest_in_memory(m, record))
     m.membership.catalog_changed()
     m.expiry.schedule_sweep_for(record, now)
-    m.archiving.consider(record, now)
+    m.archiving.schedule_check(record, now)
     m.shared_storage.forget(key)
     m.demand.forget(key)
     on_copies.update_indexes(m, key, now)
@@ -401,7 +403,7 @@ def on_artifact_ended(m: Machines, record: Record, now: float) -> Out:
     out += m.expired_downloads.on_artifact_ended(key, now)
     out += m.older_version_repair.on_artifact_ended(key)
     out += m.ranking.on_artifact_changed(record, now)
-    out += m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
+    out += m.requests.on_artifact_ended(key.hash, m.catalog.unlisted(record).value, now)
     return out
 
 
@@ -418,13 +420,13 @@ def on_record_expired(m: Machines, notice: Expired, now: float) -> Out:
 
 def on_records_archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
     """Drop what is kept about the records that the driver has archived; None: its write failed."""
-    m.archiving.stored(records, now)
+    m.archiving.on_records_stored(records, now)
     if records is None:
         return
     for record in records:
         key = record.key
         if m.catalog.in_memory(key.hash) is None:
-            m.authorship.archived(key)
-            m.retention_rules.archived(key)
-            m.series.archived(key)
+            m.authorship.on_record_archived(key)
+            m.retention_rules.on_record_archived(key)
+            m.series.on_record_archived(key)
             m.keep.on_record_archived(key)

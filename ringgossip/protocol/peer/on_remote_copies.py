@@ -75,7 +75,7 @@ def on_chunk_availability(
     if lacks_version:
         pull = m.transfer.pull_of(message.root)
         if pull is not None and pull.newer is None and sender in pull.holders:
-            out += m.batches.not_served(pull.record, sender)
+            out += m.batches.request_newest_record(pull.record, sender)
     return out + m.transfer.replies.receive(message, sender, source, now)
 
 
@@ -114,9 +114,9 @@ def _on_remote_copies_changed(m: Machines, holder: PeerId, added: list[bytes], n
     for entry in added:
         key_hash = key_hash_of(entry)
         sequence, _root = version_of(entry)
-        out += m.offers.answered(holder, entry)
+        out += m.offers.drop_pending_offer(holder, entry)
         out += m.pushes.on_copy_confirmed(key_hash, sequence, holder_name, now)
-        out += m.requests.held(holder, key_hash, sequence, now)
+        out += m.requests.on_copy_confirmed(holder, key_hash, sequence, now)
 
     for entry in added:
         newest = m.catalog.in_memory(key_hash_of(entry))
@@ -144,7 +144,7 @@ def _on_remote_copy_added(m: Machines, newest: Record, holder: PeerId, now: floa
     m.eviction.on_holders_changed(key)
     # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
     # has it now. Cancel our download, unless it was requested or we want it for another reason.
-    if m.placement.is_spared(m.me, newest):
+    if m.placement.is_skipped_spot(m.me, newest):
         is_still_wanted = m.demand.is_requested(newest) or bool(m.wants.our_verdict(newest))
         if not is_still_wanted:
             out += m.transfer.unwant(key, now)
@@ -154,7 +154,7 @@ def _on_remote_copy_added(m: Machines, newest: Record, holder: PeerId, now: floa
     if m.versions.visible(key) or m.transfer.wanted(key):
         m.backups.on_holders_changed(newest, now)
     out += m.repair.on_copy_confirmed(key, now)
-    m.retention_rules.changed(newest, now)
+    m.retention_rules.schedule_pass(newest, now)
     return out
 
 
@@ -193,10 +193,10 @@ def on_offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, sourc
     """Handle a peer's answer to our offer."""
     out: Out = []
     for entry in entries_of(message.entries):
-        out += m.offers.answered(sender, entry)
+        out += m.offers.drop_pending_offer(sender, entry)
         m.older_version_repair.on_offer_answered(entry, sender, message.code, now)
         out += m.drain.on_offer_answered(entry, sender, message.code, now)
-    out += m.requests.answered(sender, message.entries, message.code, now)
+    out += m.requests.on_offer_answered(sender, message.entries, message.code, now)
     if message.code not in _ACCEPTING_CODES:
         for entry in entries_of(message.entries):
             out += _on_offer_refused(m, entry, sender, message.code, now)

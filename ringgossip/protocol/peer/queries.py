@@ -79,14 +79,14 @@ class Queries(MemberQueries):
         self.cluster = m.catalog.cluster
         self.kinds = m.catalog.kinds
         self.settings = m.settings  # as at the start; `rule_settings` follows reloads
-        self.lag = m.membership.lag
+        self.timer_lag = m.membership.lag
         self.bounds = Bounds(m)
         self.wall = m.clock.wall  # Unix seconds, as in our records
 
         # Members; see also `MemberQueries`.
         self.recent_members = m.lost_versions.recent_members
         self.token_nodes = m.membership.token_nodes
-        self.refused = m.membership.refused
+        self.refused_members = m.membership.refused
         self.usurper = m.membership.usurper  # another member that answers at our address
         self.is_living = m.choice.is_living
         self.latest_limits_hit = m.limits_hit.latest
@@ -94,7 +94,7 @@ class Queries(MemberQueries):
         # Certificates, and the orders that revoke or extend them.
         self.certificate = m.catalog.certificate
         self.revocation = m.catalog.revocation  # the order or newer certificate that ends a certificate
-        self.retired = m.catalog.retired
+        self.retired_generation = m.catalog.retired
         self.retired_certificates = m.catalog.retired_certificates
         self.extended = m.extensions.extended  # a certificate with the expiry that is in force
         self.extension_of = m.extensions.extension_of
@@ -134,10 +134,10 @@ class Queries(MemberQueries):
         # Which version of a name counts, and belongs in a delivered folder.
         self.winning_version = m.choice.winning_version
         self.versions_by_author = m.choice.versions_by_author
-        self.obtainable = m.choice.obtainable
-        self.candidates = m.choice.candidates
+        self.obtainable_versions = m.choice.obtainable
+        self.delivery_candidates = m.choice.candidates
         self.delivery = pointing.delivery  # the version that belongs at a path
-        self.left_out = m.choice.left_out
+        self.authors_left_out = m.choice.left_out
         self.sidecars = m.choice.sidecars
         self.steps = m.catalog.steps
         self.is_from_present_run = m.choice.is_from_present_run
@@ -152,8 +152,8 @@ class Queries(MemberQueries):
         self.holds = m.inventory.holds
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
-        self.held = m.versions.claimed_versions
-        self.available = m.inventory.available_chunks
+        self.claimed_versions = m.versions.claimed_versions
+        self.available_chunks = m.inventory.available_chunks
         self.inventory_versions = m.inventory.versions
         self.inventory_databases = m.inventory.databases
         self.inventory_count = m.inventory.count
@@ -166,70 +166,70 @@ class Queries(MemberQueries):
         self.is_pinned = m.flags.is_pinned
         self.is_pulled = m.serving.is_pulled
         self.is_backup_copy = m.demand.is_backup_copy
-        self.has_share = m.eviction.has_share
+        self.is_keeper_beyond_limits = m.eviction.is_keeper_beyond_limits
         self.overwrite_obstacle = m.guard.overwrite_obstacle
 
         # Older versions on this node. A predecessor has data that the next version may lack.
-        self.kept = m.versions.kept_older_versions
+        self.kept_older_versions = m.versions.kept_older_versions
         self.predecessors = m.versions.predecessors
         self.kept_predecessors = m.predecessors.kept_with_reasons
         self.extraction_candidates = m.extraction.candidates
-        self.is_covered = m.older_version_repair.has_data_of
+        self.has_data_of = m.older_version_repair.has_data_of
         self.undo_copies = m.undo.copies
         self.trash_records = m.trash.records
         self.trash_budget = m.trash.budget
 
         # Copies on other nodes.
-        self.confirmed_holders = m.replica_map.holders_of_this_or_later
+        self.holders_of_this_or_later = m.replica_map.holders_of_this_or_later
         self.other_holders = m.guard.other_holders
         self.receipt = views.receipt
         self.has_kept_versions = m.replica_map.has_kept_versions
         self.is_safe = m.placement.is_safe  # has enough copies to replace something else
-        self.is_confirmed = m.drain.is_original_confirmed
+        self.is_original_confirmed = m.drain.is_original_confirmed
 
         # Artifacts with too few copies.
-        self.lost = m.lost_versions.lost_count
-        self.missing_copies = m.repair.shortage_ages
+        self.lost_count = m.lost_versions.lost_count
+        self.shortage_ages = m.repair.shortage_ages
         self.longest_shortage = m.repair.longest_shortage
-        self.count_short = m.repair.count_under_replicated
+        self.count_under_replicated = m.repair.count_under_replicated
 
         # Our versions that have yet to reach another node.
-        self.unsent_artifacts = m.unsent_versions.unsent_since
+        self.unsent_since = m.unsent_versions.unsent_since
         self.has_more_under_way = m.unsent_versions.has_more_under_way
         self.has_receiver = m.unsent_versions.has_receiver
         self.expects_receiver = m.unsent_versions.expects_receiver
 
         # The bucket.
-        self.in_bucket = m.placement.bucket_evidence
+        self.bucket_evidence = m.placement.bucket_evidence
         self.bucket_view = m.bucket.view
         self.is_bucket_loading = m.bucket.is_loading
         self.first_read_warning = m.bucket.first_read_warning
 
         # Policy: what a node wants, and how ours spreads its versions.
-        self.wanting = m.wants.our_verdict
-        self.wanting_of = m.wants.verdict_for
-        self.awaits = m.wants.wants_now_or_later
+        self.our_verdict = m.wants.our_verdict
+        self.verdict_for = m.wants.verdict_for
+        self.wants_now_or_later = m.wants.wants_now_or_later
         self.full_quotas = m.quotas.full_accounts
-        self.plan = m.rules.plan
+        self.push_plan = m.rules.plan
         self.facts = m.rules.facts  # the metadata that we advertise
 
         # Downloads.
         self.pulls = m.transfer.pulls
         self.transfers = views.transfers
-        self.flowing = m.transfer.progress.flowing
+        self.flowing_downloads = m.transfer.progress.flowing
         self.is_small_download = m.transfer.is_small
         self.awaits_disk = m.transfer.progress.awaits_disk
         self.refused_downloads = m.transfer.progress.refused
         self.bytes_in_flight = m.transfer.scheduler.bytes_in_flight
-        self.first_waiting = waiting.first
-        self.waiting_count = waiting.count
+        self.first_waiting_downloads = waiting.first
+        self.waiting_download_count = waiting.count
         self.arrears = Arrears(context, wanters=m.audience.wanters)
 
         # Uploads, bandwidth limits and routes.
         self.uploads = views.uploads
         self.backlog = m.serving.backlog
-        self.may_receive = m.transfer.scheduler.may_receive
-        self.may_send = m.serving.may_send
+        self.seconds_until_may_receive = m.transfer.scheduler.may_receive
+        self.seconds_until_may_send = m.serving.may_send
         self.budget_spent_until = m.serving.account.spent_until
         self.breaker_views = views.breaker_views
         self.dial_back_reply = m.reachability.dial_back_reply
@@ -239,7 +239,7 @@ class Queries(MemberQueries):
         self.artifacts = views.artifacts
         self.find = search.find
         self.explain = explainer.explain
-        self.held_back = explainer.held_back
+        self.held_back_by_breakers = explainer.held_back
         self.why_not_here = explainer.why_not_here
         self.stall_cause = explainer.stall_cause
 
@@ -303,13 +303,13 @@ class Queries(MemberQueries):
         """Return whether every seed and every remembered member was dialled in vain."""
         return self._m.membership.seeds_failed() and self._m.remembered.all_failed()
 
-    def long_gone(self, now: float) -> set[str]:
+    def long_gone_members(self, now: float) -> set[str]:
         """Return the members that died or left over an hour ago. Refused ones wait for their upgrade."""
         gone_since = self._m.membership.gone_since
         names = {member.name for member in self.members() if gone_since(member.peer) + _LONG_GONE < now}
-        return names - {member.name for member in self.refused()}
+        return names - {member.name for member in self.refused_members()}
 
-    def token_end(self, token: str) -> int:
+    def token_expiry(self, token: str) -> int:
         """Return when a token's nodes expire, in Unix seconds; 0 if no node is known to have used it."""
         for certificate in self._m.catalog.certificates():
             if certificate.grant and certificate.grant.token == token:
@@ -341,7 +341,7 @@ class Queries(MemberQueries):
         """Return the version that counts for a name, which `wait` aims at."""
         return self._m.choice.winning_version(self._m.choice.listed(slot))
 
-    def concerned_by_retiring(self, name: str) -> list[ArtifactKey] | None:
+    def artifacts_affected_by_retiring(self, name: str) -> list[ArtifactKey] | None:
         """Return the artifacts to check again after a node or token was retired, or `_ANY_ARTIFACT` (None).
 
         Usually those are its own. But a trainer's rotation or rename may have hidden other authors' versions,
@@ -356,12 +356,12 @@ class Queries(MemberQueries):
             keys += [record.key for record in catalog.authored(node).values()]
         return keys
 
-    def is_ending_names(self) -> bool:
+    def has_unsent_name_ends(self) -> bool:
         """Return whether a record that ends a name may still await its signature, gossip or upload."""
         m = self._m
         return m.authorship.is_signing() or m.rumors.has_unsent_end() or m.bucket.uploads.is_ending()
 
-    def is_of_earlier_folder(self, record: Record) -> bool:
+    def is_from_earlier_data_folder(self, record: Record) -> bool:
         """Return whether a version has our name, but its file was never published from this data folder."""
         m = self._m
         if record.origin != m.name:
@@ -383,7 +383,7 @@ class Queries(MemberQueries):
         """Return whether a staying member or the bucket is known to have this version's data."""
         return bool(self._m.guard.other_holders(record) or self._m.placement.bucket_evidence(record))
 
-    def can_be_left(self, record: Record) -> bool:
+    def has_copy_that_outlasts_us(self, record: Record) -> bool:
         """Return whether the bucket has a version, or a staying member that is linked and not suspected."""
         m = self._m
         reachable = (
@@ -430,12 +430,12 @@ class Queries(MemberQueries):
         """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
         return self._m.placement.fallbacks
 
-    def below_copies(self, now: float) -> list[Short]:
+    def under_replicated(self, now: float) -> list[Short]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""
         return [*self._m.repair.under_replicated(now), *self._m.older_version_repair.under_replicated()]
 
     def shortage(self, now: float) -> Shortage:
-        """Return a summary of `below_copies`, which is cheap even if every artifact lacks a copy."""
+        """Return a summary of `under_replicated`, which is cheap even if every artifact lacks a copy."""
         of_newest = self._m.repair.shortage(now)
         older_versions = self._m.older_version_repair.under_replicated()
         ages = [of_newest.oldest, *(short.age for short in older_versions)]
@@ -444,11 +444,11 @@ class Queries(MemberQueries):
 
     # --- progress and problems ----------------------------------------------------------------------
 
-    def missing(self) -> int:
+    def missing_version_count(self) -> int:
         """Return how many wanted versions are not complete here."""
         return self._m.transfer.progress.missing() + self._m.older_version_repair.queued_count()
 
-    def pending_offers(self) -> int:
+    def pending_offer_count(self) -> int:
         """Return how many offers wait for nodes that are offline."""
         return len(self._m.pending_offers)
 
@@ -465,7 +465,10 @@ class Queries(MemberQueries):
         m = self._m
         return [
             *on_certificates.problems(m),
-            *(too_old(member.name, member.facts.host, member.facts.software) for member in self.refused()),
+            *(
+                too_old(member.name, member.facts.host, member.facts.software)
+                for member in self.refused_members()
+            ),
             *m.explainer.problems(now),
             *m.quotas.problems(),
             *m.token_admission.problems(self._tokens_in_use),
@@ -518,9 +521,9 @@ class Queries(MemberQueries):
             return False
         return LEAF not in member.facts.abilities
 
-    def may_forward(self, now: float) -> float:
+    def seconds_until_may_relay(self, now: float) -> float:
         """Return the seconds until we may relay more traffic; `NEVER` if the budget is used up."""
-        return max(self._m.forwarding.ready(now), self.may_send(now))
+        return max(self._m.forwarding.ready(now), self.seconds_until_may_send(now))
 
     def forwarded_today(self) -> int:
         """Return the bytes that we have relayed today."""

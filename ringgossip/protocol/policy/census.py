@@ -11,8 +11,9 @@ Copies are counted per failure domain. A storage group is one domain, and the or
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
 If no holder would be outside the origin's zone, one lasting node outside it is chosen in addition.
 
-Members may *release* a version that they would otherwise want, because it is outranked (`ranking.py`) or
-beyond their `keep:`. The same ranking then says which of them stay its *keepers*: see `Census.of_keepers`.
+Members may *release* a version that they would otherwise want, because it is outranked
+(`outranked_versions.py`) or beyond their `keep:`. The same ranking then says which of them stay its
+*keepers*: see `Census.of_keepers`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -146,7 +147,7 @@ def _first_lasting_outside(
 ) -> Candidate | None:
     """Return the first member outside a zone that is not ephemeral, and whose failure domain is unused."""
     for member in ranked:
-        if not member.ephemeral and member.place not in used_domains and member.is_outside(zone):
+        if not member.ephemeral and member.failure_domain not in used_domains and member.is_outside(zone):
             return member
     return None
 
@@ -190,11 +191,11 @@ class Census:
         self._peers_by_read_rights = _group_by_read_rights(everyone, kind)
 
         # The members that would release an outranked version, also if their disks accept nothing just now.
-        self.rankers = frozenset(
+        self.releasing_if_outranked = frozenset(
             member.peer for member in everyone if kind in member.ranks and self._takes(member)
         )
         # The members that have reached a limit of their `keep:`.
-        self.limiters = frozenset(member.peer for member in everyone if kind in member.limits)
+        self.at_keep_limit = frozenset(member.peer for member in everyone if kind in member.limits)
         self._enrolled_consumers = {
             member.name
             for member in everyone
@@ -202,21 +203,23 @@ class Census:
         }
 
         # Backup holders are chosen from the failure domains that have no taker, and spot nodes come last.
-        taker_domains = {member.place for member in self._takers}
+        taker_domains = {member.failure_domain for member in self._takers}
         self._backup_weights = {
             member.peer: holder_worth(member).value
             for member in eligible
-            if member.place not in taker_domains
+            if member.failure_domain not in taker_domains
         }
         if releasing:  # No holder may remove its copy because of those on ephemeral nodes.
-            self._counted_domains = {member.place for member in self._takers if not member.ephemeral}
+            self._counted_domains = {member.failure_domain for member in self._takers if not member.ephemeral}
             self._spots = {member.peer for member in eligible if member.ephemeral}
         else:
             self._counted_domains = taker_domains
             self._spots = {member.peer for member in eligible if is_spot(member, kind)}
         self._non_spot_domains: set[_Domain] = set()  # needed only if there are spot nodes
         if self._spots:
-            self._non_spot_domains = {member.place for member in eligible if member.peer not in self._spots}
+            self._non_spot_domains = {
+                member.failure_domain for member in eligible if member.peer not in self._spots
+            }
 
         # If no taker is outside an author's zone, a lasting node outside it gets a copy, if there is one.
         self._zones_needing_outside_copy: set[str] = set()
@@ -319,11 +322,11 @@ class Census:
         """Return the members whose copies count."""
         return self._members.values()
 
-    def missing(self, origin: str) -> int:
+    def backups_needed(self, origin: str) -> int:
         """Return how many holders must be chosen in addition to those whose role wants the kind."""
         author = self._by_name.get(origin)
         copies_on_takers = len(self._counted_domains)
-        if author is not None and author.place in self._counted_domains:
+        if author is not None and author.failure_domain in self._counted_domains:
             copies_on_takers -= 1
         return max(0, self.copies - copies_on_takers)
 
@@ -331,7 +334,7 @@ class Census:
         """Cap `copies` at the number of non-spot failure domains, excluding those of the nodes in `but`."""
         if not self._spots:
             return copies
-        excluded_domains = {self._by_name[name].place for name in but if name in self._by_name}
+        excluded_domains = {self._by_name[name].failure_domain for name in but if name in self._by_name}
         available = len(self._non_spot_domains) - len(excluded_domains & self._non_spot_domains)
         return min(copies, available)
 
@@ -351,13 +354,13 @@ class Census:
         reserved_slots = len([peer for peer in awaited if peer not in self._members])
         if not reserved_slots:
             return backups
-        open_slots = self.missing(origin) - reserved_slots
+        open_slots = self.backups_needed(origin) - reserved_slots
         holding = {peer for peer, _ in incumbents}
         return [member for slot, member in enumerate(backups) if slot < open_slots or member.peer in holding]
 
     def _best_backups(self, key: bytes, origin: str, incumbents: Incumbents) -> Sequence[Candidate]:
         """Return an artifact's backup holders, one per failure domain, as if no holder were awaited."""
-        needed = self.missing(origin)
+        needed = self.backups_needed(origin)
         author = self._by_name.get(origin)
         zone_to_leave = ""  # One copy must be outside this zone.
         if author is not None and author.zone in self._zones_needing_outside_copy:
@@ -369,21 +372,21 @@ class Census:
         backups: list[Candidate] = []
         used_domains: set[_Domain] = set()
         if author is not None:
-            used_domains.add(author.place)
+            used_domains.add(author.failure_domain)
 
         keeper = self._enrolled_keeper(ranked, used_domains)
         if keeper is not None:
             backups.append(keeper)
-            used_domains.add(keeper.place)
+            used_domains.add(keeper.failure_domain)
             if keeper.ephemeral:
                 needed += 1  # Its copy does not count toward `copies`.
 
         for member in ranked:
             if len(backups) >= needed:
                 break
-            if member.place not in used_domains:
+            if member.failure_domain not in used_domains:
                 backups.append(member)
-                used_domains.add(member.place)
+                used_domains.add(member.failure_domain)
 
         if zone_to_leave and not any(member.is_outside(zone_to_leave) for member in backups):
             outsider = _first_lasting_outside(zone_to_leave, ranked, used_domains)
@@ -407,10 +410,14 @@ class Census:
         """Return the enrolled member that must keep a version that it releases, if any: see `of_keepers`."""
         if not self.releasing:
             return None
-        if any(taker.enrolled and taker.place not in used_domains for taker in self._takers):
+        if any(taker.enrolled and taker.failure_domain not in used_domains for taker in self._takers):
             return None  # An enrolled node wants the version anyway.
         for member in ranked:
-            if member.enrolled and member.peer in self.releasing and member.place not in used_domains:
+            if (
+                member.enrolled
+                and member.peer in self.releasing
+                and member.failure_domain not in used_domains
+            ):
                 return member
         return None
 
@@ -422,7 +429,7 @@ class Census:
             put_newest(self._ranked, key, ranked, _MAX_RANKED)
         return self._ranked[key]
 
-    def is_confined(self, zone: str) -> bool:
+    def has_no_holder_outside(self, zone: str) -> bool:
         """Return whether no node outside a zone takes this kind, and no lasting one there may hold it."""
         return zone in self._confined_zones
 
@@ -460,7 +467,11 @@ class Census:
         if not verdict:
             return verdict
         author = self._by_name.get(origin)
-        shares_disk = member.storage_group is not None and author is not None and author.place == member.place
+        shares_disk = (
+            member.storage_group is not None
+            and author is not None
+            and author.failure_domain == member.failure_domain
+        )
         requests_own_version = asked and author is member  # An author may lack its own version.
         if shares_disk and not requests_own_version:
             return No("storage_group", f"{member.name} reads the disk of {origin}, where the file is stored")
@@ -486,7 +497,9 @@ class Census:
     ) -> Wanted | Verdict:
         """Return the verdict for a member that wants the artifact only if it was chosen to hold a copy."""
         holders = self.holders(key, origin, incumbents, awaited)
-        downloader = next((holder for holder in holders if holder.place == member.place), None)
+        downloader = next(
+            (holder for holder in holders if holder.failure_domain == member.failure_domain), None
+        )
         if downloader is None:
             return No("not_wanted", f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}")
         if downloader is not member:
@@ -501,7 +514,7 @@ class Census:
         if self.releasing:
             return "a backup copy"
         backups = self.chosen_backups(key, origin, incumbents, awaited)
-        chosen_for_zone = backups[self.missing(origin) :]
+        chosen_for_zone = backups[self.backups_needed(origin) :]
         if holder in chosen_for_zone:
             return f"a copy outside the zone of {origin}"
         if self.copies == 1:
@@ -531,5 +544,5 @@ class Census:
         """Return the member that pulls to a taker's disk. In a storage group, the hash spreads that load."""
         if taker.storage_group is None:
             return taker
-        group = [member for member in self._takers if member.place == taker.place]
+        group = [member for member in self._takers if member.failure_domain == taker.failure_domain]
         return max(group, key=lambda member: (rendezvous(key, member.peer, 1.0), member.peer))

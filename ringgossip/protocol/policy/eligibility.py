@@ -50,7 +50,9 @@ class Candidate:
     zone: str = ""
     leaving: bool = False  # It has begun a drain, and its machine may be destroyed at any time.
     enrolled: bool = True  # False if it has joined with a token
-    ranks: tuple[str, ...] = ()  # the kinds whose outranked versions it may not want: see `ranking.py`
+    ranks: tuple[
+        str, ...
+    ] = ()  # the kinds whose outranked versions it may not want: see `outranked_versions.py`
     limits: tuple[str, ...] = ()  # the kinds of which there is more than its `keep:` allows
     crowded: bool = False  # It has `keep:`, and a disk so full that others should keep the older versions.
 
@@ -61,7 +63,7 @@ class Candidate:
         return self.zone != zone
 
     @property
-    def place(self) -> tuple[str, str | PeerId]:
+    def failure_domain(self) -> tuple[str, str | PeerId]:
         """The failure domain of its copies; equal for candidates that share a disk."""
         if self.storage_group is None:
             return "peer", self.peer

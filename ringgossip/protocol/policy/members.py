@@ -23,7 +23,7 @@ from ringgossip.protocol.membership.node_metadata import (
     unknown_kinds,
 )
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.ranking import RANKED_KINDS
+from ringgossip.protocol.policy.outranked_versions import RANKED_KINDS
 from ringgossip.protocol.settings import RuleSettings
 
 _MAX_CANDIDATES = 64  # in the cache
@@ -110,7 +110,7 @@ class Members:
             crowded=CROWDED in facts.abilities,
         )
 
-    def is_inside(self, peer: PeerId) -> bool:
+    def is_in_our_zone(self, peer: PeerId) -> bool:
         """Return whether a member is in our zone."""
         our_zone = self._facts().zone
         if not our_zone:
@@ -118,7 +118,7 @@ class Members:
         member = self._member(peer)
         return member is not None and member.facts.zone == our_zone
 
-    def is_outside(self, peer: PeerId) -> bool:
+    def is_in_other_zone(self, peer: PeerId) -> bool:
         """Return whether a member is in another zone; never if it, or this node, has no zone."""
         our_zone = self._facts().zone
         if not our_zone:
@@ -152,7 +152,7 @@ class Members:
             return ""  # An author may always read its own versions.
         return reader.refusal(record.kind, record.name)
 
-    def may_name_bases(self, peer: PeerId, record: Record) -> bool:
+    def may_request_deltas(self, peer: PeerId, record: Record) -> bool:
         """Return whether we may ask a member to send a version as deltas against chunks that we have.
 
         Such a request carries the hashes of those chunks, which could identify data that it may not read.

@@ -83,7 +83,7 @@ class PersistedFlags:
         """Return whether the next file of this name will not descend from our newest version."""
         return key in self._tables[DETACHED]
 
-    def detach(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
+    def mark_detached(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
         """Record that the file of this version is not here."""
         return self._put(DETACHED, key, sequence)
 
@@ -127,7 +127,7 @@ class PersistedFlags:
         """Return whether an earlier version of one of our models had this content."""
         return _content_digest(key, root) in self._replaced
 
-    def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
+    def mark_requested(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""
         priority_effects: list[Effect | Notice] = []
         if priority != "normal":
@@ -137,7 +137,7 @@ class PersistedFlags:
         out += self._forget(EVICTED, record.key)
         return out
 
-    def was_asked(self, key: ArtifactKey) -> bool:
+    def was_requested(self, key: ArtifactKey) -> bool:
         """Return whether any version of an artifact was requested here."""
         return key in self._tables[ASKED]
 
@@ -168,7 +168,7 @@ class PersistedFlags:
             return "normal"
         return PRIORITIES[(number - 1) % len(PRIORITIES)]  # A stored number out of range wraps around.
 
-    def evict(self, record: Record) -> list[Effect | Notice]:
+    def mark_evicted(self, record: Record) -> list[Effect | Notice]:
         """Record an eviction, and clear any earlier request for the artifact."""
         return [*self._put(EVICTED, record.key, record.sequence), *self.forget_request(record.key)]
 

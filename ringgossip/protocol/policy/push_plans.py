@@ -92,7 +92,7 @@ def push_targets(
     for candidate in order:
         if len(first_by_disk) >= count:
             break
-        first_by_disk.setdefault(candidate.place, candidate)
+        first_by_disk.setdefault(candidate.failure_domain, candidate)
     targets = list(first_by_disk.values())
     turns.note(weights, [target.peer for target in targets])
     return targets

@@ -48,8 +48,8 @@ from ringgossip.protocol.policy.eligibility import (
     refusals,
 )
 from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.policy.outranked_versions import RANKED_KINDS, Ranking
 from ringgossip.protocol.policy.push_plans import plan_for
-from ringgossip.protocol.policy.ranking import RANKED_KINDS, Ranking
 from ringgossip.protocol.policy.rescan_queue import RescanQueue
 from ringgossip.protocol.policy.weights import Weighing
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
@@ -100,7 +100,7 @@ class Rules:
         self.limited_kinds: tuple[str, ...] = ()  # those for which we have reached a limit of `keep:`
         self.is_leaving = False  # during a drain, and for a while after it
         self.is_drained = False  # the same, unless that drain is only a stop
-        self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `is_overdue`
+        self.overdue_until = 0.0  # Unix seconds, or 0; see `has_unconfirmed_expiry`
 
         # The members.
         members = Members(
@@ -119,19 +119,19 @@ class Rules:
 
         # Calls that one of these parts answers alone.
         self.candidate = members.candidate
-        self.is_inside = members.is_inside
-        self.is_outside = members.is_outside
+        self.is_in_our_zone = members.is_in_our_zone
+        self.is_in_other_zone = members.is_in_other_zone
         self.reader_of = members.reader_of
         self.reader = members.reader
         self.read_refusal = members.read_refusal
-        self.may_name_bases = members.may_name_bases
+        self.may_request_deltas = members.may_request_deltas
         self.bandwidth_limit_of = members.bandwidth_limit_of
         self.rate_limit_of = members.rate_limit_of
         self.compresses = members.compresses
         self.accepts_planes = members.accepts_planes
         self.is_lasting = members.is_lasting
         self.rescan = self.rescans.request
-        self.reconsider = self.rescans.add
+        self.rescan_artifact = self.rescans.add
 
     # --- this node --------------------------------------------------------------------------------
 
@@ -285,7 +285,7 @@ class Rules:
         """Return whether our role, `want:` or filters select a version that is not outranked here."""
         return selects(self.myself(), record) and not self.is_outranked_for(self.me, record)
 
-    def is_overdue(self, record: Record) -> bool:
+    def has_unconfirmed_expiry(self, record: Record) -> bool:
         """Return whether a version is listed only because no member confirms our clock."""
         has_expired_by_our_clock = 0 < record.expires_at <= self.overdue_until  # 0: it never expires
         return has_expired_by_our_clock and not self.catalog.unlisted(record)
@@ -343,7 +343,7 @@ class Rules:
 
     def _is_on_our_disk(self, peer: PeerId) -> bool:
         member = self.candidate(peer)
-        return member is not None and member.place == self.myself().place
+        return member is not None and member.failure_domain == self.myself().failure_domain
 
     def is_in_grace_period(self, peer: PeerId) -> bool:
         """Return whether a lost member is within its grace period, so that its copies still count."""
@@ -385,7 +385,7 @@ class Rules:
         the largest limits would end up with every old version.
         """
         census = self.census(record.kind).for_version(record)
-        return census.of_keepers(census.limiters)
+        return census.of_keepers(census.at_keep_limit)
 
     def _for_version(self, census: Census, record: Record, peer: PeerId | None = None) -> Census:
         """Narrow a kind's census to one version; with `peer`, in order to judge that member.
@@ -397,9 +397,13 @@ class Rules:
         census = census.for_version(record)
         if not self.ranking.is_outranked(record):
             return census
-        if peer is not None and peer in census.rankers and not self.is_outranked_for(peer, record):
+        if (
+            peer is not None
+            and peer in census.releasing_if_outranked
+            and not self.is_outranked_for(peer, record)
+        ):
             return census
-        return census.of_keepers(census.rankers)
+        return census.of_keepers(census.releasing_if_outranked)
 
     def is_outranked_for(self, peer: PeerId, record: Record) -> bool:
         """Return whether a member delivers other authors' versions of this name instead of this one."""

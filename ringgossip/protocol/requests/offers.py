@@ -116,7 +116,7 @@ class Fetching:
         if (
             verdict.code == "storage_group"
             and peer == self._me
-            and self._shared_storage.is_unreadable(record)
+            and self._shared_storage.must_download_instead(record)
         ):
             return ""
         return verdict.code
@@ -145,7 +145,7 @@ class Fetching:
     def _is_on_shared_disk(self, record: Record) -> bool:
         if self._shared_storage.group_holder(record) is None:
             return False
-        return not self._shared_storage.is_unreadable(record)
+        return not self._shared_storage.must_download_instead(record)
 
     def fetch(
         self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False
@@ -165,7 +165,7 @@ class Fetching:
     ) -> tuple[str, Out]:
         """Like `fetch`, but always download our own copy instead of using the shared disk."""
         if self._versions.held_sequence(record.key) >= record.sequence:
-            return "present", [] if is_backup else self.claim(record)
+            return "present", [] if is_backup else self.mark_requested_if_backup(record)
         code = self.refusal(self._me, record)
         if code:
             return code, []
@@ -173,13 +173,13 @@ class Fetching:
         if stays_backup and not self._demand.has_room_for(record):
             return "disk", []
         self._demand.request(record.key, record.sequence, PRIORITIES[priority])
-        out = [] if stays_backup else self._flags.ask(record, PRIORITIES[priority])
+        out = [] if stays_backup else self._flags.mark_requested(record, PRIORITIES[priority])
         self._transfer.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
 
-    def claim(self, record: Record) -> Out:
+    def mark_requested_if_backup(self, record: Record) -> Out:
         """Note that a user relies on a version, so that it is no backup copy any more."""
-        return self._flags.ask(record) if self._demand.is_backup_copy(record) else []
+        return self._flags.mark_requested(record) if self._demand.is_backup_copy(record) else []
 
 
 class Offers:
@@ -213,7 +213,7 @@ class Offers:
 
     # --- incoming offers --------------------------------------------------------------------------
 
-    def heard(self, offer: Offer, sender: PeerId, now: float) -> Out:
+    def on_offer_received(self, offer: Offer, sender: PeerId, now: float) -> Out:
         """Answer an offer, and pull the versions that we accept."""
         out: Out = []
         answers: dict[str, list[bytes]] = {}
@@ -265,7 +265,7 @@ class Offers:
             self._offerers.setdefault(record.key.hash, {})[sender] = entry
         return code, out
 
-    def entered(self, record: Record, now: float) -> Out:
+    def on_record_admitted(self, record: Record, now: float) -> Out:
         """Handle a new record that an earlier offer or a local request may be waiting for."""
         out: Out = []
         early = self._early.get(record.key.hash)
@@ -280,7 +280,7 @@ class Offers:
             out += self._fetching.fetch(record, PRIORITIES.index("normal"), None, now)[1]
         return out
 
-    def here(self, key: ArtifactKey) -> None:
+    def forget_offerers(self, key: ArtifactKey) -> None:
         """Forget the peers that offered this artifact, now that it is available here."""
         self._offerers.pop(key.hash, None)
 
@@ -309,7 +309,7 @@ class Offers:
                 out.append(Send(peer, Offer(part, priority, True, 0), LINK))
         return out
 
-    def answered(self, peer: PeerId, entry: bytes) -> Out:
+    def drop_pending_offer(self, peer: PeerId, entry: bytes) -> Out:
         """Drop the pending offer of this version, because the peer answered it or has the version."""
         record = self._catalog.with_key_hash(key_hash_of(entry)) if self._pending_offers else None
         if record is None:

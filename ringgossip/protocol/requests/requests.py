@@ -422,7 +422,7 @@ class Requests:
                 out += self._offer(request, peer, rows)
         return out
 
-    def answered(self, peer: PeerId, entries: bytes, code: str, now: float) -> Out:
+    def on_offer_answered(self, peer: PeerId, entries: bytes, code: str, now: float) -> Out:
         """Handle a target's answer to an offer."""
         outcome, detail = outcome_of(code)
         touched: dict[Request, None] = {}
@@ -435,7 +435,7 @@ class Requests:
                 touched[request] = None
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
-    def held(self, peer: PeerId, key_hash: bytes, sequence: int, now: float) -> Out:
+    def on_copy_confirmed(self, peer: PeerId, key_hash: bytes, sequence: int, now: float) -> Out:
         """Mark rows as moved, because `peer` (possibly this node) has a verified copy of the version."""
         touched: dict[Request, None] = {}
         for request, row in list(self._waiting.get((key_hash, peer), ())):
@@ -444,7 +444,7 @@ class Requests:
                 touched[request] = None
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
-    def ended(self, key_hash: bytes, code: str, now: float) -> Out:
+    def on_artifact_ended(self, key_hash: bytes, code: str, now: float) -> Out:
         """Close all rows of an artifact that is no longer listed."""
         touched: dict[Request, None] = {}
         for slot in [slot for slot in self._waiting if slot[0] == key_hash]:
@@ -453,7 +453,7 @@ class Requests:
                 touched[request] = None
         return [effect for request in touched for effect in self._close_if_done(request, now)]
 
-    def entered(self, record: Record, now: float) -> Out:
+    def on_record_admitted(self, record: Record, now: float) -> Out:
         """Handle the arrival of a record that a source node listed and that we lacked."""
         out: Out = []
         key_hash = record.key.hash
@@ -583,7 +583,7 @@ class Signals:
         self._requests = requests
         self._own_tickets = 0  # last ticket of a sync that this node started itself; these are negative
 
-    def heard(self, signal: Signal, now: float) -> Out:
+    def on_signal(self, signal: Signal, now: float) -> Out:
         """React to a signal about this node or another one."""
         ours = signal.node_id == self._name
         match signal:

@@ -161,7 +161,7 @@ class Announcing:
         if not self._can_rely_on_audience(growing.newest):
             return self.notify_all(key)
         peers = self._audience.recipients(growing.newest)
-        backups = [peer for peer in self._wants.pullers(growing.newest) if peer not in peers]
+        backups = [peer for peer in self._wants.chosen_holder_ids(growing.newest) if peer not in peers]
         growing.has_late_holders = bool(backups)
         is_news = any(peer not in growing.notified for peer in self._placement.live_peers(backups))
         if is_news and not self._has_current_consumer(growing, now):
@@ -178,7 +178,7 @@ class Announcing:
         growing = self._growing.pop(key, None)
         if growing is None:
             return []
-        return self._send(growing, [*self._dialing.peers(), *self._wants.pullers(growing.newest)])
+        return self._send(growing, [*self._dialing.peers(), *self._wants.chosen_holder_ids(growing.newest)])
 
     def _send(self, growing: _Growing, peers: Iterable[PeerId]) -> Out:
         news = News((growing.newest.packed,))

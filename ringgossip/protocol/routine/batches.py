@@ -76,7 +76,7 @@ class Batches:
 
     # --- records ----------------------------------------------------------------------------------
 
-    def admitted(self, record: Record, sender: PeerId | None, now: float) -> Out:
+    def on_record_admitted(self, record: Record, sender: PeerId | None, now: float) -> Out:
         """Handle the newest record of a live file. `sender` is None if it is ours."""
         self.start(now)
         self._recent.pop(record.key, None)
@@ -121,7 +121,7 @@ class Batches:
             return record.signer == self._me
         return self._inventory.holds(record) or self._audience.hub(record.kind) == self._me
 
-    def not_served(self, record: Record, source: PeerId) -> Out:
+    def request_newest_record(self, record: Record, source: PeerId) -> Out:
         """Request an artifact's newest record from a source that no longer has the version we download."""
         if not self._may_be_outdated(record):
             return []
@@ -186,7 +186,7 @@ class Batches:
         is_hub_usable = self._dialing.linked(hub) and not self._membership.suspected(hub)
         return record.signer if not is_hub_usable and self._dialing.linked(record.signer) else hub
 
-    def answered(self, peer: PeerId) -> None:
+    def on_answer_complete(self, peer: PeerId) -> None:
         """Note that a peer has sent all that `follow` requested."""
         self._unanswered.pop(peer, None)
 

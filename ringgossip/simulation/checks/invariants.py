@@ -425,7 +425,7 @@ def _copies(nodes: list[Node]) -> list[str]:
                 continue
             if version not in held:
                 held[version] = any(other.disk.holds(*version) for other in nodes)
-            if held[version] and query.wanting(record):
+            if held[version] and query.our_verdict(record):
                 found.append(f"L1: {node.name} lacks {record.key.text} {record.sequence}")
     return found
 
@@ -443,11 +443,11 @@ def _stored(nodes: list[Node]) -> list[str]:
             if record.expires_at and any(other.unlisted(record) for other in queries.values()):
                 continue  # Only a node with a wrong clock still lists it, and its `status` says so.
             version, text = (record.key, record.sequence), f"{record.key.text} {record.sequence}"
-            if not (node.disk.holds(*version) or query.wanting_of(node.certificate.peer_id, record, True)):
+            if not (node.disk.holds(*version) or query.verdict_for(node.certificate.peer_id, record, True)):
                 continue
             if bucket.has(record):
                 lacking = [
-                    one for one in nodes if not one.disk.holds(*version) and queries[one].wanting(record)
+                    one for one in nodes if not one.disk.holds(*version) and queries[one].our_verdict(record)
                 ]
                 found += [f"L1: {one.name} lacks {text}, which the bucket has" for one in lacking]
             elif settings.write and any(one.disk.holds(*version) for one in nodes):
@@ -469,7 +469,7 @@ def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
         ]
         for record in query.listed() if mates else ():
             version = (record.key, record.sequence)
-            code = getattr(query.wanting(record), "code", "")
+            code = getattr(query.our_verdict(record), "code", "")
             if node.disk.holds(*version) or code != "storage_group":
                 continue
             if any(version in mate.disk.holdings for mate in mates) and not query.has_shared_copy(record):
@@ -484,7 +484,7 @@ def place_problems(world: Cluster) -> list[str]:
     for node, query in queries_of(nodes).items():
         for record in query.listed():
             held = node.disk.holds(record.key, record.sequence)
-            if held and record.origin != node.name and not query.wanting(record):
+            if held and record.origin != node.name and not query.our_verdict(record):
                 found.append(f"placed: {node.name} holds {record.key.text}, which it does not want")
     return found
 
@@ -518,7 +518,7 @@ def copy_problems(world: Cluster) -> list[str]:
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
             others = [other for other in nodes if other is not node]
-            wanting = sum(bool(each.wanting(record)) for each in queries_of(others).values())
+            wanting = sum(bool(each.our_verdict(record)) for each in queries_of(others).values())
             holders = {other.name for other in others if other.disk.holds(record.key, record.sequence)}
             wanted = min(query.rule_settings().copies_of(record.kind), wanting)
             if len(holders) < wanted:

@@ -157,11 +157,11 @@ def health_problems(world: World) -> list[str]:
     for node in running(world):
         core, now = node.core, node.clock()
         assert core is not None
-        missing = core.query.missing()
+        missing = core.query.missing_version_count()
         problems = [*core.query.problems(now), *problems_of(core.query.overview(now).nodes)]
         reasons = [
             *([f"{missing} wanted artifacts are missing"] if missing else []),
-            *(f"{short.artifact} has too few copies" for short in core.query.below_copies(now)),
+            *(f"{short.artifact} has too few copies" for short in core.query.under_replicated(now)),
             *(one.message for one in problems if one.degrades),
         ]
         found += [f"healthy: {node.name}: {reason}" for reason in reasons]

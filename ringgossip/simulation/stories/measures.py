@@ -105,7 +105,7 @@ class Recorder:
                 self._received[part] = came | bit
                 self.history.parts[part] = self.history.parts.get(part, 0) + chunk.length
         core = node.core
-        pulled = core.query.available(effect.root) if core is not None else None
+        pulled = core.query.available_chunks(effect.root) if core is not None else None
         if pulled is not None and pulled[0].origin != self._world.nodes[source].name:
             self._count("copied_from_third")
 
@@ -261,7 +261,7 @@ def _still_wanted(world: World, times: Mapping[int, Sequence[tuple[int, float]]]
             node.index
             for node, query in queries_of(running(world)).items()
             if not query.is_unlisted(key) and node.name != record.origin
-            if not node.disk.holds(key, record.sequence) and query.wanting(record)
+            if not node.disk.holds(key, record.sequence) and query.our_verdict(record)
         ]
     return sum(
         len(set(lacking[publication.key]) - {peer for peer, _ in times.get(ticket, ())})
@@ -350,7 +350,7 @@ def outcome(world: World, history: History) -> Outcome:
     full = tuple(
         node.name
         for node, query in queries_of(there).items()
-        if any(getattr(query.wanting(record), "code", "") == "disk" for record in newest.values())
+        if any(getattr(query.our_verdict(record), "code", "") == "disk" for record in newest.values())
     )
     return Outcome(gone, lost, short, whole, full, _slowest(world, history))
 

@@ -75,7 +75,7 @@ class Requests:
         world = self._world
         found: dict[str, float] = {"pulls_at_a_time": self.peak_pulls}
         found["errands_left"] = sum(
-            node.core.query.pending_offers() for node in world.nodes if node.core is not None
+            node.core.query.pending_offer_count() for node in world.nodes if node.core is not None
         )
         reports = [(asked, world.nodes[index].answers.get(ticket)) for index, ticket, asked, _ in self.syncs]
         if reports:

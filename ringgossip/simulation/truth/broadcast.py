@@ -38,11 +38,11 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.ranking import Ranking
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
-from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
+from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.settings import (
     BreakerSettings,

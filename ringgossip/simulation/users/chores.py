@@ -124,7 +124,9 @@ class Chores:
 
     def _collect(self, core: PeerCore) -> None:
         query = core.query
-        held = (one for one in (*query.all_visible(), *query.kept()) if KINDS[one.kind].has_games)
+        held = (
+            one for one in (*query.all_visible(), *query.kept_older_versions()) if KINDS[one.kind].has_games
+        )
         read = [record for record in held if not query.is_unlisted(record.key) and not query.unlisted(record)]
         self.collected.update(*(self._world.games.get(record.root, ()) for record in read))
         core.collector_read(read)
@@ -148,6 +150,7 @@ class Chores:
             {name: core.query.winning_version_at(Slot("models", "", name)) for name in names},
             self.collected if spec.rules.collects else None,
             explains_expiry="expiry_blocked" in codes,
-            explains_keep="keep_blocked" in codes or ("keep_reached" in codes and core.query.has_share()),
+            explains_keep="keep_blocked" in codes
+            or ("keep_reached" in codes and core.query.is_keeper_beyond_limits()),
             lost=[view.record for view in core.query.artifacts() if view.lost or view.fallback],
         )

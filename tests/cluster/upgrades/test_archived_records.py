@@ -21,8 +21,10 @@ import sys
 from ringgossip.cli import main
 from ringgossip.protocol.catalog import archiving
 
-archiving._DELAY, stored = 0.1, archiving.Archiving.stored
-archiving.Archiving.stored = lambda *args: (stored(*args), print("archived", file=sys.stderr, flush=True))
+archiving._DELAY, stored = 0.1, archiving.Archiving.on_records_stored
+archiving.Archiving.on_records_stored = lambda *args: (
+    stored(*args), print("archived", file=sys.stderr, flush=True)
+)
 if __name__ == "__main__":
     sys.exit(main())
 """

@@ -315,7 +315,7 @@ def test_games_from_before_a_database_shrank_come_back_too(skipped: tuple[int, .
     give_back(world, 0)
     world.start(1)
     world.run(60.0)
-    held = core(world, 1).query.held(ArtifactKey("games", "old", "games.db"))
+    held = core(world, 1).query.claimed_versions(ArtifactKey("games", "old", "games.db"))
     assert [record.metadata["games_total"] for record in held] == [200, 100]
 
 
@@ -344,7 +344,7 @@ def test_only_a_collector_fetches_a_copy_for_every_clean_up(collects: bool, expe
     give_back(world, 0)
     world.start(1)
     world.run(60.0)
-    assert [held.sequence for held in core(world, 1).query.held(record.key)] == expected
+    assert [held.sequence for held in core(world, 1).query.claimed_versions(record.key)] == expected
 
 
 @pytest.mark.slow
@@ -356,7 +356,7 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
     epochs = [publish(world, 0, "games", "games.db"), *(begun_again(world, 0, wait=15.0) for _ in range(8))]
     world.start(1)
     world.run(20.0)
-    assert set(core(world, 1).query.held(epochs[0].key)) == set(epochs)
+    assert set(core(world, 1).query.claimed_versions(epochs[0].key)) == set(epochs)
 
 
 @pytest.mark.slow
@@ -369,10 +369,10 @@ def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucke
     missing = objects.pop(key)
     world.start(1)
     world.run(60.0)
-    assert first in core(world, 1).query.held(first.key)
+    assert first in core(world, 1).query.claimed_versions(first.key)
     objects[key] = missing
     world.run(1400.0)
-    assert second in core(world, 1).query.held(first.key)
+    assert second in core(world, 1).query.claimed_versions(first.key)
 
 
 @pytest.mark.slow
@@ -391,7 +391,7 @@ def test_equal_sequence_from_a_new_data_folder_hides_no_games(size: int, survive
         give_back(world, 0, 1)
     world.start(2)
     world.run(120.0)
-    assert {one.root for one in core(world, 2).query.held(old.key)} >= {old.root, new.root}
+    assert {one.root for one in core(world, 2).query.claimed_versions(old.key)} >= {old.root, new.root}
 
 
 @pytest.mark.parametrize("keys", [KEYS, None])
@@ -573,7 +573,7 @@ def completed(world: World) -> list[str]:
 def test_awaited_name_is_read_and_fetched_before_the_history() -> None:
     world = new_machine(300)
     bucket, requests = core(world, 2).machines.bucket, world.nodes[2].bucket_jobs.backend.requests
-    bucket.awaited("models", "best.pt", world.now)
+    bucket.prioritise_name("models", "best.pt", world.now)
     while bucket.first_read.is_reading("models", "best.pt"):
         world.run(0.1)
     assert [record.origin for record in core(world, 2).query.listed()] in (

@@ -104,11 +104,11 @@ def test_flat_games_stay_with_their_first_living_author() -> None:
         world.run(20.0)
         entry = delivered(query.delivery(slot, entry, 100.0))
         assert entry.key.origin == "n0"
-    assert query.left_out(slot, entry.key, 100.0) == ["n1"]
+    assert query.authors_left_out(slot, entry.key, 100.0) == ["n1"]
     world.crash(0)
     world.run(100.0)
     after = query.delivery(slot, entry, 200.0)
-    assert after.origin == "n1" and query.left_out(slot, after.key, 200.0) == ["n0"]
+    assert after.origin == "n1" and query.authors_left_out(slot, after.key, 200.0) == ["n0"]
 
 
 @pytest.mark.slow

@@ -116,7 +116,7 @@ def test_short_drain_moves_many_epochs_and_counts_them():
     world.crash(1)
     for _ in range(12):
         batch(world, begun_again=True)
-    assert len(core(world, 0).query.below_copies(world.now)) >= 11
+    assert len(core(world, 0).query.under_replicated(world.now)) >= 11
     world.restart(1)
     world.run(1.0)
     report = drain(world, 0, 5.0)

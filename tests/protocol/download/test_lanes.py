@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.events import ArtifactCompleted, DataSyncCompleted, DataSyncFailed, TransferStalled
-from ringgossip.protocol.policy.weights import Lane, lane_of
+from ringgossip.protocol.policy.download_order import Lane, lane_of
 from ringgossip.simulation.world import PeerSpec, World
 from tests.helpers.cores import KB, core, holders, told, world_of
 

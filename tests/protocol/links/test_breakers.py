@@ -101,7 +101,7 @@ def test_half_open_breaker_allows_one_trial_at_a_time() -> None:
     assert machine.held_until(BOB, BY_DIALLING, now) <= now
     machine.tried(BOB, BY_DIALLING, now)
     assert machine.held_until(BOB, BY_DIALLING, now + 1) > now + 1, "a second one waits"
-    machine.undecided(BOB, BY_DIALLING)
+    machine.end_trial_undecided(BOB, BY_DIALLING)
     assert machine.held_until(BOB, BY_DIALLING, now + 1) <= now + 1, "nothing was proven: try again"
     machine.tried(BOB, BY_DIALLING, now + 1)
     late = now + 2 + BreakerSettings().trial
@@ -112,8 +112,8 @@ def test_reachable_peer_gets_an_immediate_trial() -> None:
     machine = breakers()
     fail(machine, 5, 0.0)
     fail(machine, 5, 0.0, BY_ASKING)
-    assert machine.reachable(CAROL, 1.0) is False
-    assert machine.reachable(BOB, 1.0) is True
+    assert machine.allow_immediate_trial(CAROL, 1.0) is False
+    assert machine.allow_immediate_trial(BOB, 1.0) is True
     assert state(machine, 1.0) == state(machine, 1.0, BY_ASKING) == "half_open"
     assert machine.next_wakeup() == 1.0
     assert machine.wake(1.0) == [NeedLink(BOB)]
@@ -122,7 +122,7 @@ def test_reachable_peer_gets_an_immediate_trial() -> None:
 def test_reachability_does_not_reset_a_closed_breaker() -> None:
     machine = breakers()
     fail(machine, 4, 0.0)
-    assert machine.reachable(BOB, 0.0) is False
+    assert machine.allow_immediate_trial(BOB, 0.0) is False
     assert len(fail(machine, 1, 0.0)) == 1
 
 
@@ -269,12 +269,12 @@ def test_one_sided_partition_opens_breaker_and_healing_closes_it() -> None:
     answer = core(world, 1).query.explain(key, "n1", world.now)
     assert (answer.code, answer.hindrance) == ("role", "breaker")
     assert says(answer.sentence, "n0, the only node ... timed out ... again")
-    assert core(world, 1).query.held_back(world.now) is not None
+    assert core(world, 1).query.held_back_by_breakers(world.now) is not None
     assert "holders_unreachable" in [one.code for one in core(world, 1).query.problems(world.now)]
     world.run(115.0 - world.now)
     assert "n1" in holders(world, "models", "n0", "best.pth")
     assert len(told(world, 1, BreakerClosed)) == 1
-    assert core(world, 1).query.held_back(world.now) is None
+    assert core(world, 1).query.held_back_by_breakers(world.now) is None
     assert core(world, 1).query.explain(key, "n1", world.now).hindrance == ""
 
 
@@ -294,7 +294,7 @@ def test_trial_is_always_allowed_within_eleven_minutes(
         elif step == "work":
             machine.worked(BOB, BY_DIALLING)
         elif step == "back":
-            machine.reachable(BOB, now)
+            machine.allow_immediate_trial(BOB, now)
         elif step == "try":
             machine.tried(BOB, BY_DIALLING, now)
         else:

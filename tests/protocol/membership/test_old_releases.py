@@ -126,11 +126,11 @@ def test_artifacts_of_a_refused_author_are_lost_only_once_it_is_gone(software: d
     world.run(REFUSED_SILENCE + 100)
     query = core(world, 0).query
     assert query.is_living("author", world.now) and [view.lost for view in query.artifacts()] == [False]
-    assert not query.lost() and not told(world, 0, events.ArtifactLost)
+    assert not query.lost_count() and not told(world, 0, events.ArtifactLost)
 
     world.crash(1)
     world.run(REFUSED_SILENCE + 100)
-    assert not refusals(world, 0) and query.lost() == 1
+    assert not refusals(world, 0) and query.lost_count() == 1
 
 
 def test_retired_old_peer_is_no_longer_named(software: dict[int, str]) -> None:

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import FIRST_KINDS
-from ringgossip.protocol.policy.census import Census, Wanted, rendezvous, wanted_kinds
+from ringgossip.protocol.policy.census import Census, Wanted, wanted_kinds
 from ringgossip.protocol.policy.eligibility import Candidate, No
+from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from tests.helpers.candidates import disk, peer
 from tests.helpers.facts import Saying
 
@@ -118,7 +119,7 @@ def test_ineligible_peer_is_never_chosen(facts: dict[str, Any], code: str) -> No
 @pytest.mark.parametrize(("trainers", "chosen"), [(0, 3), (1, 2), (2, 1), (3, 0)])
 def test_one_holder_is_chosen_per_missing_copy(trainers: int, chosen: int) -> None:
     census = Census("games", [*TRAINERS[:trainers], *PLAYERS], copies=3)
-    assert census.missing("away") == chosen
+    assert census.backups_needed("away") == chosen
     for key in KEYS[:50]:
         names = [member.name for member in census.chosen_backups(key, "away")]
         assert len(names) == chosen
@@ -127,7 +128,7 @@ def test_one_holder_is_chosen_per_missing_copy(trainers: int, chosen: int) -> No
 
 def test_origin_does_not_count_as_a_copy() -> None:
     census = Census("games", [*TRAINERS, *PLAYERS], copies=3)
-    assert census.missing("train-0") == 1
+    assert census.backups_needed("train-0") == 1
     assert "train-0" not in {member.name for member in census.holders(KEYS[0], "train-0")}
     players = Census("games", PLAYERS[:3], copies=3)
     assert {member.name for member in players.chosen_backups(KEYS[0], "play-0")} == {"play-1", "play-2"}
@@ -199,7 +200,7 @@ def test_peers_that_share_a_disk_are_one_copy() -> None:
     sharing = [peer(f"nfs-{index}", storage_group="nfs") for index in range(5)]
     census = Census("games", [*sharing, *PLAYERS[:1]], copies=3)
     for key in KEYS[:100]:
-        places = [member.place for member in census.chosen_backups(key, "away")]
+        places = [member.failure_domain for member in census.chosen_backups(key, "away")]
         assert len(places) == len(set(places)) == 2
 
 
@@ -217,7 +218,7 @@ def test_one_trainer_per_shared_disk_downloads_and_others_name_it() -> None:
                 assert verdict.code == "storage_group"
                 assert puller in verdict.sentence
     assert len(pullers) == 3  # the load is shared
-    assert census.missing("away") == 2
+    assert census.backups_needed("away") == 2
 
 
 def test_a_disk_on_which_a_trainer_keeps_a_copy_gets_no_second_one() -> None:

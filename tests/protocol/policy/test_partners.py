@@ -7,14 +7,8 @@ import pytest
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.weights import (
-    Turns,
-    is_pushed,
-    max_missed_draws,
-    plan_for,
-    push_targets,
-    sample,
-)
+from ringgossip.protocol.policy.push_plans import is_pushed, plan_for, push_targets
+from ringgossip.protocol.policy.weighted_sampling import Turns, max_missed_draws, sample
 from ringgossip.strategies import NEVER, PLANS, Plan
 from tests.helpers.candidates import peer
 from tests.helpers.release_cases import at_release

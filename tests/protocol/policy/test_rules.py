@@ -11,9 +11,9 @@ from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.policy.download_order import rank_of
 from ringgossip.protocol.policy.rescan_queue import RescanQueue
 from ringgossip.protocol.policy.spreading import Spreading
-from ringgossip.protocol.policy.weights import rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from tests.helpers.cores import rules_of, wanting_of

@@ -3,15 +3,14 @@
 import pytest
 
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.protocol.policy.download_order import SHARES, share_of
 from ringgossip.protocol.policy.weights import (
-    SHARES,
     age_factor,
     drain_urgency,
     holder_worth,
     push_weight,
     quality_factor,
     risk_sort_key,
-    share_of,
 )
 from tests.helpers.candidates import disk, peer
 

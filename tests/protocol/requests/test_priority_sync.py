@@ -76,4 +76,4 @@ def test_download_becomes_critical_and_is_awaited_but_no_request_is_stored() -> 
     assert machines.demand.priority_of(machines.catalog.get(key)) == "critical"
     world.run(60.0)
     assert rows(world.nodes[1].answers[7]) == {("best.pth", "caller"): "moved"}
-    assert not machines.flags.was_asked(key)
+    assert not machines.flags.was_requested(key)

@@ -163,7 +163,7 @@ def test_backups_follow_once_a_minute_and_nothing_is_reported_as_missing(world) 
     for _ in range(200):
         play(world, AUTHOR, seconds=2.0)
         for node in world.nodes:
-            assert not node.core.query.missing_copies(node.clock())
+            assert not node.core.query.shortage_ages(node.clock())
             assert not node.core.machines.placement.fallbacks
     assert len(backups(world)) == 2
     for index in backups(world):

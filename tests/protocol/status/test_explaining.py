@@ -144,11 +144,11 @@ def test_departed_holder_is_explained_and_its_sole_copies_are_unavailable() -> N
         assert "play" not in one.holders
         assert one.node == "play" or "play (left)" in one.sentence
     assert all("lost until" in one.sentence for one in alone)
-    assert core(world, TRAIN).query.held_back(world.now) is None, "a loss is no standing alarm"
+    assert core(world, TRAIN).query.held_back_by_breakers(world.now) is None, "a loss is no standing alarm"
     world.restart(PLAY)
     assert world.settle(120.0) is not None
     world.run(3.0)  # holder reports arrive over links shortly afterwards
-    assert core(world, TRAIN).query.held_back(world.now) is None
+    assert core(world, TRAIN).query.held_back_by_breakers(world.now) is None
     assert not any(one.hindrance for one in agree(world))
 
 

@@ -197,5 +197,5 @@ def test_member_is_long_gone_an_hour_after_it_left() -> None:
     world.leave(2)
     world.run(10)
     query = world.nodes[0].core.query
-    assert query.long_gone(3000.0) == set()
-    assert query.long_gone(4000.0) == {world.nodes[2].name}
+    assert query.long_gone_members(3000.0) == set()
+    assert query.long_gone_members(4000.0) == {world.nodes[2].name}

@@ -9,7 +9,7 @@ from ringgossip.content.record import Record
 from ringgossip.events import BudgetSpent
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, LinkId, PersistSpent, Send, SendChunk, Spent, Tell
-from ringgossip.protocol.policy.weights import share_of
+from ringgossip.protocol.policy.download_order import share_of
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving

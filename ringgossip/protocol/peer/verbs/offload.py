@@ -33,7 +33,7 @@ def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     _require_cluster_keeps_content(m, key, life, force)
     eligible = m.verification.eligible_members(key.kind, newest)
     verifiers = [node.name for node in eligible]
-    disks = len({node.place for node in eligible})
+    disks = len({node.failure_domain for node in eligible})
     # The bucket is read back only if it is needed, because that download may cost money.
     if disks < copies and m.placement.bucket.takes_offload(key.kind):
         verifiers.append(BUCKET_NAME)
@@ -74,7 +74,7 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             if are_enough(Purpose.OFFLOAD, verified, target=copies):
                 if KINDS[key.kind].has_games and not m.flags.is_detached(key):
                     # The next file of this name will lack these games, so it must not replace them.
-                    yield Pause(m.flags.detach(key, record.sequence), now)
+                    yield Pause(m.flags.mark_detached(key, record.sequence), now)
                     continue  # The state may have changed during the pause.
                 _require_cluster_keeps_content(m, key, record.life, request.force, request.root)
                 return sorted(holders)
@@ -96,6 +96,6 @@ def _require_cluster_keeps_content(
 ) -> None:
     """Raise `OperationFailed` if the cluster would not keep the file's content. `force` accepts an expiry."""
     may_expire = not force and m.retention_rules.will_expire(key, life)
-    obstacle = m.guard.original_obstacle(key, may_expire, root)
+    obstacle = m.guard.offload_obstacle(key, may_expire, root)
     if obstacle:
         raise OperationFailed(obstacle)

@@ -68,7 +68,7 @@ def _trash_query(slot: Slot, sequence: int = 0, *, near: int = 0) -> HistoryWant
 
 def _recall_from_trash(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> Task[None]:
     """Have the members put the versions that match `query` back into their inventories."""
-    governing_records = (m.catalog.history_terms(newest) for newest in m.choice.records(slot))
+    governing_records = (m.catalog.record_governing_history(newest) for newest in m.choice.records(slot))
     keeps_history = any(record.life.history_from for record in governing_records)
     if keeps_history:
         yield from _survey_trash(m, query, deadline)
@@ -211,7 +211,7 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     if record == newest and not has_ended:
         out += request_download(m, record)
     elif not refusal or record in m.versions.claimed_versions(record.key):
-        out += m.fetching.claim(record)
+        out += m.fetching.mark_requested_if_backup(record)
         out += m.older_versions.fetch(record, m.tasks.now)
     return refusal, out
 

@@ -40,7 +40,7 @@ def wait_for_catalog(m: Machines, slot: Slot, deadline: float) -> Task[None]:
 
 def _wait_for_bucket(m: Machines, slot: Slot, deadline: float) -> Task[None]:
     """Wait until the first read of the bucket has covered a name."""
-    out = m.bucket.awaited(slot.kind, slot.name, m.tasks.now)
+    out = m.bucket.prioritise_name(slot.kind, slot.name, m.tasks.now)
     if out:
         yield Pause(out, m.tasks.now)
     while m.bucket.first_read.is_reading(slot.kind, slot.name) and m.tasks.now < deadline:
@@ -81,7 +81,7 @@ def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[
 def request_download(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
     if m.demand.is_requested(record):
-        return m.fetching.claim(record)
+        return m.fetching.mark_requested_if_backup(record)
     _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
     return out
 
@@ -119,7 +119,7 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
         # requested, so that it no longer counts as a mere backup copy, and then hashed.
         local = _newest_readable(m, listed, newer_than)
         if local is not None and local == m.versions.visible(local.key):
-            mark_effects = m.fetching.claim(local)
+            mark_effects = m.fetching.mark_requested_if_backup(local)
             if mark_effects:
                 yield Pause(mark_effects, m.tasks.now)
                 continue
@@ -190,7 +190,7 @@ def _answer_for(m: Machines, slot: Slot, local: Record, *, newest: Record, winne
         return Arrived(local, newest, "no living node holds it")
     if m.bucket.first_read.is_reading(slot.kind, slot.name):
         return Arrived(local, why="the bucket may have a later version, but is still being read")
-    if m.rules.is_overdue(local):
+    if m.rules.has_unconfirmed_expiry(local):
         return Arrived(local, why=f"{local.key.text} may have expired: {OVERDUE}")
     return Arrived(local, why=m.bucket.first_read_warning(now))
 

@@ -118,7 +118,7 @@ class LocalDemand:
         """Return whether we would hold a version only for others: no user or rule here wants it."""
         if self._is_used_here(record):
             return False
-        return not self._flags.is_pinned(record.key) and not self._flags.was_asked(record.key)
+        return not self._flags.is_pinned(record.key) and not self._flags.was_requested(record.key)
 
     def _is_used_here(self, record: Record) -> bool:
         """Return whether a version is our own file, or this node's settings ask for it."""

@@ -1,11 +1,12 @@
 """Choose the peers that are offered another copy of a version, and send those offers.
 
-A trainer publishes `step-100` under `copies: 2`. Its chosen holders (`Wants.pullers`) download it unasked. If
-copies are still missing, repair or a drain sends other peers an *offer*: an invitation to download it.
+A trainer publishes `step-100` under `copies: 2`. Its chosen holders (`Wants.chosen_holder_ids`) download it
+unasked. If copies are still missing, repair or a drain sends other peers an *offer*: an invitation to
+download it.
 
-Copies are counted by failure domain (`Candidate.place`), so nodes that share a disk get one offer. A zone is
-a group of nodes that may fail together. One copy should be outside the author's zone, on a node that is not
-ephemeral (a *lasting* one).
+Copies are counted by failure domain (`Candidate.failure_domain`), so nodes that share a disk get one offer. A
+zone is a group of nodes that may fail together. One copy should be outside the author's zone, on a node that
+is not ephemeral (a *lasting* one).
 """
 
 from collections.abc import Collection, Iterable
@@ -72,10 +73,10 @@ class Offering:
         `linked`: offer it only to peers with an open link, which can download it immediately.
         """
         covered_domains = self._placement.other_domains(record)
-        chosen = self._wants.pullers(record)
+        chosen = self._wants.chosen_holder_ids(record)
         pool: dict[PeerId, Candidate] = {}
         for receiver in self._placement.receivers(record):
-            if receiver.peer in tried or receiver.place in covered_domains:
+            if receiver.peer in tried or receiver.failure_domain in covered_domains:
                 continue
             if not insist and receiver.peer not in chosen:
                 continue
@@ -88,9 +89,9 @@ class Offering:
         for peer in self._rank_receivers(record, pool.values(), insist):
             if count <= 0:
                 break
-            if pool[peer].place in covered_domains:
+            if pool[peer].failure_domain in covered_domains:
                 continue  # A node that shares its disk has just got an offer.
-            covered_domains.add(pool[peer].place)
+            covered_domains.add(pool[peer].failure_domain)
             tried[peer] = None
             count -= 1
             out += self.offer_to(peer, record, insist, priority, backup)
@@ -116,7 +117,7 @@ class Offering:
     def in_order_of_offers(self, record: Record, receivers: Iterable[Candidate]) -> list[PeerId]:
         """Order the receivers, the best holder first; equal ones by a weighted draw."""
         pool = {member.peer: member for member in receivers}
-        chosen = self._wants.pullers(record)
+        chosen = self._wants.chosen_holder_ids(record)
 
         def drawbacks(peer: PeerId) -> tuple[bool, ...]:
             """Return the sort key: what speaks against this receiver, the gravest first."""
@@ -154,7 +155,7 @@ class Offering:
         """
         chosen = self._wants.holders_without_waiting(record)
         alive = self._placement.live_peers(member.peer for member in chosen if member.peer != self._me)
-        downloading_unasked = self._wants.pullers(record)
+        downloading_unasked = self._wants.chosen_holder_ids(record)
         untried = (peer for peer in alive if peer not in tried)
         skipped = [
             peer
@@ -188,7 +189,7 @@ class Offering:
         is_kind_repaired = self._rules.plan(record.kind).interval != NEVER
         if not is_kind_repaired or not self._placement.is_responsible_for(record):
             return []
-        if self._rules.census_of(record).is_confined(author.zone):
+        if self._rules.census_of(record).has_no_holder_outside(author.zone):
             return []  # Spares a cluster with one zone the search below, for every version in every cycle.
         return [
             member.peer
@@ -210,7 +211,7 @@ class Offering:
     def offer_outside(self, record: Record, insist: bool) -> Out:
         """Offer a version to one of `outside_receivers`, preferring a chosen holder unless `insist`."""
         receivers = self.outside_receivers(record)
-        chosen = self._wants.pullers(record)
+        chosen = self._wants.chosen_holder_ids(record)
         if not receivers:
             return []
         chosen_receivers = [peer for peer in receivers if peer in chosen]
@@ -239,6 +240,6 @@ class Offering:
         lasting = self._placement.staying_members(
             member.peer for member in self._placement.receivers(record) if not member.ephemeral
         )
-        chosen = self._wants.pullers(record)
+        chosen = self._wants.chosen_holder_ids(record)
         outside = [member.peer for member in lasting if member.is_outside(author_zone)]
         return sorted(outside, key=lambda peer: peer not in chosen)

@@ -79,15 +79,15 @@ class Wants:
     def chosen_holders(self, record: Record) -> list[Candidate]:
         """Return the members that pull a version without being asked to."""
         census = self._rules.census_of(record)
-        incumbents = self._placement.incumbents(record)
+        incumbents = self._placement.holders_with_sequences(record)
         return census.holders(record.key.hash, record.origin, incumbents, self.awaited_holders(record))
 
     def holders_without_waiting(self, record: Record) -> list[Candidate]:
         """Like `chosen_holders`, as if no absent holder were expected back."""
         census = self._rules.census_of(record)
-        return census.holders(record.key.hash, record.origin, self._placement.incumbents(record))
+        return census.holders(record.key.hash, record.origin, self._placement.holders_with_sequences(record))
 
-    def pullers(self, record: Record) -> list[PeerId]:
+    def chosen_holder_ids(self, record: Record) -> list[PeerId]:
         """Return the ids of `chosen_holders`."""
         return [candidate.peer for candidate in self.chosen_holders(record)]
 
@@ -121,7 +121,7 @@ class Wants:
             return No("status", f"{member.name} is lost")
 
         census = self._rules.census_of(record, peer)
-        incumbents = self._placement.incumbents(record)
+        incumbents = self._placement.holders_with_sequences(record)
         verdict = census.verdict_for(
             peer, record.key.hash, record.origin, asked, incumbents, self.awaited_holders(record)
         )
@@ -129,7 +129,7 @@ class Wants:
             if verdict.code == "not_wanted" and self._rules.is_outranked_for(peer, record):
                 winner = self._rules.ranking.leading_versions(record)[0]
                 return No("not_wanted", f"the version of {winner.origin} outranks it, so {verdict.sentence}")
-        elif _is_chosen_as_holder(verdict) and self._placement.is_spared(peer, record):
+        elif _is_chosen_as_holder(verdict) and self._placement.is_skipped_spot(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
         return verdict
 
@@ -141,7 +141,7 @@ class Wants:
         if not asked:
             if not self._catalog.unlisted(record) and self._is_beyond_keep(record):
                 return No("evicted", f"{self._name}: {CODES['evicted']}")
-            if self._rules.is_overdue(record) and self._lacks(record):
+            if self._rules.has_unconfirmed_expiry(record) and self._lacks(record):
                 return No("expired", f"{self._name}: {OVERDUE}")
 
         verdict = self.verdict_for(self._me, record, asked)
@@ -188,7 +188,7 @@ class Wants:
         verdict = self.our_verdict(record)
         is_settling = now < self._rules.rescans.settled_at
         if is_settling and self._depends_on_members(verdict):
-            self._rules.reconsider(record, now)
+            self._rules.rescan_artifact(record, now)
             return False
         return bool(verdict)
 

@@ -32,7 +32,7 @@ _RETRY: Final = 600.0  # seconds until a comparison that failed is tried again
 _NEIGHBOURS: Final = 4  # how many older, and how many newer, predecessors each one is compared with
 
 
-class Stays(NamedTuple):
+class WhyKept(NamedTuple):
     """Why a predecessor was not removed."""
 
     reason: str  # for people; empty if `witness` is the reason
@@ -41,8 +41,8 @@ class Stays(NamedTuple):
     retry_at: float = 0.0
 
 
-NOT_COMPARED: Final = Stays("it has not been compared yet")
-_OFFLOADED: Final = Stays(f"it was offloaded; {_REMEDY}")
+NOT_COMPARED: Final = WhyKept("it has not been compared yet")
+_OFFLOADED: Final = WhyKept(f"it was offloaded; {_REMEDY}")
 
 
 class _ComparisonResult(NamedTuple):
@@ -67,13 +67,13 @@ class RedundantPredecessors:
         self._versions = context.versions
         self._endings = context.endings
         self._guard = guard
-        self._why_kept: dict[Record, Stays] = {}  # the result of each predecessor's last comparison
-        self._why_not_compared: dict[Record, Stays] = {}  # those that a claim keeps in this round
+        self._why_kept: dict[Record, WhyKept] = {}  # the result of each predecessor's last comparison
+        self._why_not_compared: dict[Record, WhyKept] = {}  # those that a claim keeps in this round
         self._round: _Round | None = None
         self._now = context.started_at
         self._due = context.started_at + INTERVAL
 
-    def kept_with_reasons(self) -> list[tuple[Record, Stays]]:
+    def kept_with_reasons(self) -> list[tuple[Record, WhyKept]]:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
         reasons = self._why_kept | self._why_not_compared
         kept = []
@@ -177,17 +177,17 @@ class RedundantPredecessors:
         if visible is None or not self._inventory.holds(record):
             return
         claims = self._guard.claims(record, self._now)
-        cause = Cause.OUTLIVED if self._endings.is_outlived(record) else Cause.REDUNDANT
+        cause = Cause.OUTLIVED if self._endings.is_expired_earlier_file(record) else Cause.REDUNDANT
         blocking_claims = blocking(claims, cause)
         if blocking_claims:
             # A comparison reads whole files, so it waits until its result could be used.
-            self._why_not_compared[record] = Stays(claims_text(blocking_claims))
+            self._why_not_compared[record] = WhyKept(claims_text(blocking_claims))
             return
         if cause is Cause.OUTLIVED:
             yield self._propose_removal(record, cause, "it has expired")
             return
         if record.life.offloaded or record.is_folder:
-            self._why_kept[record] = Stays(FORKED)  # Neither is ever compared.
+            self._why_kept[record] = WhyKept(FORKED)  # Neither is ever compared.
             return
         twin = rotated_files.identical_file(record)
         if twin is not None:
@@ -207,7 +207,7 @@ class RedundantPredecessors:
         Yields its removal if `visible` and `siblings` together have all its games; otherwise notes why it
         stays. A witness is looked up in each new visible version only if the predecessor `is_recent`.
         """
-        last_round = self._why_kept.get(record, Stays(reason=""))
+        last_round = self._why_kept.get(record, WhyKept(reason=""))
         if self._now < last_round.retry_at:
             return
         others = (visible, *siblings)
@@ -238,10 +238,10 @@ class RedundantPredecessors:
         """Remember that a comparison has failed, or the game that `others` lack."""
         if result.problem:
             reason = f"it cannot be compared: {result.problem}"
-            self._why_kept[record] = Stays(reason, retry_at=self._now + _RETRY)
+            self._why_kept[record] = WhyKept(reason, retry_at=self._now + _RETRY)
         elif result.missing:
             checked = frozenset(other.root for other in others)
-            self._why_kept[record] = Stays(reason="", witness=result.missing, checked=checked)
+            self._why_kept[record] = WhyKept(reason="", witness=result.missing, checked=checked)
 
     def _propose_removal(
         self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()
@@ -250,5 +250,5 @@ class RedundantPredecessors:
 
         `within` are the versions that have the predecessor's games.
         """
-        self._why_kept[record] = Stays("another node is downloading it, or relies on it for now")
+        self._why_kept[record] = WhyKept("another node is downloading it, or relies on it for now")
         return RemoveCopy(record, cause, reason, within=within)

@@ -7,7 +7,7 @@ are removed only after the first catalog exchange since startup: a newer version
 this peer was down. What a mirror has ended is set aside first (`undo_copies.py`).
 
 While no member has sent its clock, ours alone decides one thing, which deletes nothing: a version that it
-calls expired is downloaded only on request (`Rules.is_overdue`).
+calls expired is downloaded only on request (`Rules.has_unconfirmed_expiry`).
 
 Terms:
 

@@ -147,11 +147,13 @@ class Trash:
         later = [
             held for held in self._versions.held_with_claims(record.key) if held.sequence > record.sequence
         ]
-        latest_change = self._catalog.history_terms(newest)  # `newest`, or another trainer's expiry of it
+        latest_change = self._catalog.record_governing_history(
+            newest
+        )  # `newest`, or another trainer's expiry of it
         later.append(latest_change)
         return min(version.life.published_at for version in later)
 
-    def takes(self, record: Record) -> bool:
+    def would_accept(self, record: Record) -> bool:
         """Return whether a version that is about to be removed goes into the trash instead.
 
         It must be a replica that fits the budget, and that its author allows holders to keep. Content that
@@ -193,7 +195,7 @@ class Trash:
     # --- inputs -----------------------------------------------------------------------------------
 
     def put(self, record: Record, now: float) -> Out:
-        """Keep a version that `takes` has accepted, and that has left the inventory."""
+        """Keep a version that `would_accept` has accepted, and that has left the inventory."""
         if record in self._save_of:
             return []
         ended_at = max(_EARLIEST_STORABLE_TIME, self.ended_at(record))
@@ -280,7 +282,7 @@ class Trash:
     def _note_end_time(self, newest: Record) -> None:
         """Remember when `newest` overwrote or deleted our copy, if that copy may enter the trash later."""
         # This is `newest`, or the record with which another trainer has expired the name.
-        change = self._catalog.history_terms(newest)
+        change = self._catalog.record_governing_history(newest)
         our_copy = self._versions.visible(newest.key)
         if our_copy is None:
             return

@@ -14,8 +14,8 @@ change as `Life.undoable`. Each node that had received the old file then keeps i
   that replace each other).
 
 An undo copy is also removed a week after the change, when other trainers have outranked its author
-(`policy/ranking.py`), or when the disk, a quota or `keep:` needs its room. It may then go into the trash
-(`trash.py`).
+(`policy/outranked_versions.py`), or when the disk, a quota or `keep:` needs its room. It may then go into the
+trash (`trash.py`).
 
 Undo copies stay in the inventory, are announced to peers, and need no budget. The trash goes further back,
 but is unannounced and has a budget. The manual calls both "history".
@@ -320,7 +320,7 @@ class UndoCopies:
         else:
             successor = self._versions.visible(record.key) or record
         # If another trainer has expired the name, its record has the time of the change.
-        overwrite_or_deletion = self._catalog.history_terms(successor)
+        overwrite_or_deletion = self._catalog.record_governing_history(successor)
         is_deleted = overwrite_or_deletion.withdrawn
         if is_deleted and 0 < record.expires_at <= wall:
             return True  # Its lifetime (`seconds`) would have ended it by now.

@@ -116,7 +116,7 @@ class AbsentHolders:
         """Return the awaited holders of an artifact, one for each disk. `record` is its current version."""
         if not self._absences:
             return []
-        sequence_by_holder = dict(self._placement.incumbents(record))
+        sequence_by_holder = dict(self._placement.holders_with_sequences(record))
         oldest_allowed = self._lag.oldest_allowed(record)
         up_to_date = (peer for peer, sequence in sequence_by_holder.items() if sequence >= oldest_allowed)
         return self._choose_awaited(record, holders=sequence_by_holder, up_to_date=up_to_date)
@@ -158,7 +158,7 @@ class AbsentHolders:
     def _disk_of(self, peer: PeerId) -> Hashable:
         """Return a value that is equal for nodes that share a disk. An unknown peer has its own disk."""
         candidate = self._rules.candidate(peer)
-        return peer if candidate is None else candidate.place
+        return peer if candidate is None else candidate.failure_domain
 
     def _may_return(self, peer: PeerId) -> bool:
         """Return whether a member is absent, and nothing shows that it has left permanently.
@@ -226,7 +226,9 @@ class AbsentHolders:
         awaited = self.awaited_holders(record)
         if not awaited or self._catalog.is_unlisted(record.key):
             return []
-        holders = (peer for peer, _ in self._placement.incumbents(record) if peer != record.signer)
+        holders = (
+            peer for peer, _ in self._placement.holders_with_sequences(record) if peer != record.signer
+        )
         if len(self._living_disks(holders)) >= self._rules.settings.copies_of(record.kind):
             return []
         return awaited

@@ -85,7 +85,7 @@ class EndedVersions:
             return Unlisted.WITHDRAWN
         return ""
 
-    def is_given_up(self, record: Record) -> bool:
+    def is_withdrawn_or_expired(self, record: Record) -> bool:
         """Return whether a version has ended in a way that shows that its data is no longer wanted.
 
         A withdrawal or an expiry shows that. A newer model does not, nor does the retirement of the author's
@@ -110,7 +110,7 @@ class EndedVersions:
         is_own_end = newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
         return is_own_end or self._caught_up()
 
-    def is_outlived(self, record: Record) -> bool:
+    def is_expired_earlier_file(self, record: Record) -> bool:
         """Return whether an earlier file of this name is older than the artifact's lifetime.
 
         A file is recreated every hour under one name, with a lifetime of a day. The name never expires,
@@ -147,7 +147,7 @@ class EndedVersions:
         # 0 means never. `expired_until` is the present time, as far as other members confirm our clock.
         return 0 < expires_at <= self._catalog.expired_until
 
-    def outlasts_its_name(self, record: Record) -> bool:
+    def is_offloaded_under_ended_name(self, record: Record) -> bool:
         """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
 
         `end_reason` reports such a version as ended, with its name. But the cluster may have the only copies

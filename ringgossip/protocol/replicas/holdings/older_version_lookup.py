@@ -103,7 +103,7 @@ class OlderVersionLookup:
                 versions.append((record, holders))
         return versions
 
-    def is_outnumbered(self, record: Record) -> bool:
+    def has_enough_later_versions(self, record: Record) -> bool:
         """Return whether the cluster holds N distinct later versions, for the artifact's `versions: N`."""
         key = record.key
         newest = self._catalog.get(key) or record

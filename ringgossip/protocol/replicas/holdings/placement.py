@@ -5,8 +5,8 @@ whether they are enough, and `assignment/offering.py` invites more holders.
 
 Not all copies are equal:
 
-- Copies are counted by failure domain (`Candidate.place`), so nodes that share a disk count once. The
-  *bucket*, the cluster's optional object storage, counts as one more.
+- Copies are counted by failure domain (`Candidate.failure_domain`), so nodes that share a disk count once.
+  The *bucket*, the cluster's optional object storage, counts as one more.
 - A node is either ephemeral, like a spot instance, or *lasting*.
 - A *zone* is a group of nodes that may fail together. One copy should be outside the author's.
 - A later version usually counts as a copy of an earlier one, but not if it may lack data, as when a user has
@@ -35,7 +35,7 @@ from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import Incumbents, is_spot, selects
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
+from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of, key_hash_of, version_of
@@ -89,7 +89,7 @@ class Placement:
         # Whether we are handing our data over before a shutdown. An ephemeral holder then beats none.
         self.draining = False
         # The versions for which that drain finds too few members -> whether that exact version is needed.
-        self.unsecured: dict[Record, bool] = {}
+        self.short_in_drain: dict[Record, bool] = {}
         self.fallbacks = fallbacks
         self.current_version = fallbacks.current_version
 
@@ -183,13 +183,13 @@ class Placement:
 
     def staying_members(self, peers: Iterable[PeerId]) -> list[Candidate]:
         """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
-        our_domain = self._rules.myself().place
+        our_domain = self._rules.myself().failure_domain
         members = self.known_members(self.live_peers(peers))
-        return [member for member in members if not member.leaving and member.place != our_domain]
+        return [member for member in members if not member.leaving and member.failure_domain != our_domain]
 
     def count_staying_disks(self, peers: Iterable[PeerId]) -> int:
         """Return the number of `staying_members` among these peers. Those that share a disk count once."""
-        return len({member.place for member in self.staying_members(peers)})
+        return len({member.failure_domain for member in self.staying_members(peers)})
 
     def known_members(self, peers: Iterable[PeerId]) -> Iterator[Candidate]:
         """Look these peers up one by one, and skip the unknown ones."""
@@ -204,7 +204,9 @@ class Placement:
         ours = StandIn(entry_of(record), is_exact)
         if is_exact:
             # The author removes its own copy of an older version as soon as it may.
-            holders = self.staying_members([*self._replica_map.holders(record), *self.extractors(record)])
+            holders = self.staying_members(
+                [*self._replica_map.holders(record), *self.peers_with_extract(record)]
+            )
             return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
             return {
@@ -213,7 +215,7 @@ class Placement:
             }
         return self._stand_ins_for_games(record)
 
-    def extractors(self, record: Record) -> list[PeerId]:
+    def peers_with_extract(self, record: Record) -> list[PeerId]:
         """Return the peers that have reduced this version of a database to an extract.
 
         An *extract* has only the rows that the peer's later versions lack, so the peer still has every row.
@@ -267,7 +269,7 @@ class Placement:
                 unsure |= dict.fromkeys(holders, stand_in)
         return unsure | sure  # For a peer that holds a version of each sort, the sure one wins.
 
-    def incumbents(self, record: Record) -> Incumbents:
+    def holders_with_sequences(self, record: Record) -> Incumbents:
         """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
         sequences = self._replica_map.latest_sequences(record.key.hash)
         our_sequence = self._versions.held_sequence(record.key)
@@ -356,7 +358,7 @@ class Placement:
     ) -> list[Copy]:
         """Describe the copies that these members have of a version; `as_ours`, as if we were its author."""
         author = self._rules.myself() if as_ours else self.author_of(record)
-        return [Copy(holder.place, _as_holder(holder, author, record)) for holder in holders]
+        return [Copy(holder.failure_domain, _as_holder(holder, author, record)) for holder in holders]
 
     def copies_with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
         """Like `copies_on_nodes`, with the bucket's copy."""
@@ -374,7 +376,7 @@ class Placement:
         copies = self.copies_on_nodes(record, self.known_members(peers))
         if self.bucket.has(record):
             copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
-        return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().place}
+        return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().failure_domain}
 
     def author_of(self, record: Record) -> Candidate | None:
         """Return the member that has the name of a version's author; None if no such member is known."""
@@ -434,7 +436,7 @@ class Placement:
         """Return the holders of the artifact's fallback version if it has one, and else those of `newest`."""
         return self.holders(self.current_version(newest) or newest)
 
-    def is_spared(self, peer: PeerId, record: Record) -> bool:
+    def is_skipped_spot(self, peer: PeerId, record: Record) -> bool:
         """Return whether a chosen holder need not get a copy: it is a spot without one, and `skips_spots`."""
         if not self.is_spot(peer, record.kind) or not self.skips_spots(record):
             return False
@@ -443,7 +445,7 @@ class Placement:
     def attainable_copies(self, record: Record) -> int:
         """Return how many of the wanted copies are possible with the members that are alive now."""
         domains = self.other_domains(record)
-        domains.update(receiver.place for receiver in self.receivers(record))
+        domains.update(receiver.failure_domain for receiver in self.receivers(record))
         if self.bucket.takes(record.kind) or self.bucket.serves(record):
             domains.add(BUCKET)
         return min(self.wanted_copies(record), len(domains))
@@ -473,12 +475,12 @@ class Placement:
             # A peer with a full disk counts, so its missing copy is reported. One barred by a rule does not.
             is_disk_full = isinstance(verdict, No) and verdict.code == "disk"
             if verdict or is_disk_full:
-                domains.add(candidate.place)
+                domains.add(candidate.failure_domain)
         if self.bucket.takes(kind):
             return len(domains) + 1
         return len(domains)
 
-    def is_last_outside(self, record: Record, holders: Iterable[PeerId]) -> bool:
+    def is_last_copy_outside_zone(self, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether ours is the only lasting copy outside the author's zone, given the other holders."""
         me = self._rules.myself()
         if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
@@ -571,7 +573,7 @@ class Placement:
 
 def _as_holder(member: Candidate, author: Candidate | None, record: Record) -> Holder:
     """Classify a holder for the table in `required_copies.py`."""
-    is_on_authors_disk = author is not None and member.place == author.place
+    is_on_authors_disk = author is not None and member.failure_domain == author.failure_domain
     if is_on_authors_disk:
         return Holder.EPHEMERAL_AUTHOR if member.ephemeral else Holder.LASTING_AUTHOR
     if member.ephemeral:

@@ -148,10 +148,10 @@ class SharedStorage:
         rules = self._rules
         if not rules.zone or record.signer == rules.me:
             return []
-        zone_has_source = any(map(rules.is_inside, self._placement.sources(record)))
+        zone_has_source = any(map(rules.is_in_our_zone, self._placement.sources(record)))
         if zone_has_source:
             return []
-        return [peer for peer in self._wants.pullers(record) if rules.is_inside(peer)]
+        return [peer for peer in self._wants.chosen_holder_ids(record) if rules.is_in_our_zone(peer)]
 
     def _may_show(self, record: Record) -> bool:
         """Return whether this version is still listed and we have no copy of our own."""
@@ -180,7 +180,7 @@ class SharedStorage:
         shown = self.shared_copy(record.key)
         return shown is not None and shown.record.sequence >= record.sequence
 
-    def is_unreadable(self, record: Record, asked: bool = True) -> bool:
+    def must_download_instead(self, record: Record, asked: bool = True) -> bool:
         """Return whether to download a version ourselves instead of using the shared disk.
 
         That is so once we have given up on the disk. If a user `asked` for the version, one failed lookup is

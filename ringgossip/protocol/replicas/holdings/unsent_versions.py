@@ -91,7 +91,7 @@ class UnsentVersions:
         """Return whether a version is listed, and the bucket or another live node is due to get it."""
         if self._context.catalog.is_unlisted(record.key):
             return False
-        chosen_holders = self._placement.live_peers(self._wants.pullers(record))
+        chosen_holders = self._placement.live_peers(self._wants.chosen_holder_ids(record))
         if self._placement.bucket.takes(record.kind):
             return True
         return any(peer != self._context.me for peer in chosen_holders)

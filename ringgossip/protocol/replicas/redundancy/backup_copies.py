@@ -3,7 +3,7 @@
 Say that `copies` is 2, but only the trainer wants a database. A second node then holds it, although nothing
 there reads it. That is a *backup copy*. A node takes one if the placement rules have chosen it as a holder,
 or if another node offers it the copy. A version that other authors have outranked
-(`policy/ranking.py`) becomes a backup copy too.
+(`policy/outranked_versions.py`) becomes a backup copy too.
 
 The machine's own work comes first:
 
@@ -110,7 +110,7 @@ class BackupCopies:
 
     def _are_we_chosen(self, record: Record) -> bool:
         """Return whether the placement rules make this node a holder of a version."""
-        chosen_holders = self._wants.pullers(record)
+        chosen_holders = self._wants.chosen_holder_ids(record)
         return self._context.me in chosen_holders
 
     def ask_for_room(self, record: Record) -> Verdict:
@@ -141,7 +141,7 @@ class BackupCopies:
             return False
         if self._are_we_chosen(record):
             return False
-        holders = (peer for peer, _ in placement.incumbents(record) if peer != record.signer)
+        holders = (peer for peer, _ in placement.holders_with_sequences(record) if peer != record.signer)
         copies = placement.count_staying_disks(holders) + len(self._wants.awaited_holders(record))
         # Those copies may all be outdated, while a node that is shutting down hands us the latest version.
         is_version_held = bool(placement.staying_members(placement.other_holders(record)))
@@ -197,7 +197,7 @@ class BackupCopies:
             newest = context.catalog.get(key)
             if newest is not None and self.is_needless(newest):
                 self._demand.forget(key)  # Drop the request, which came from another node's repair or stop.
-                self._rules.reconsider(newest, now)
+                self._rules.rescan_artifact(newest, now)
 
     def on_copy_removed(self, removal: RemoveCopy, now: float) -> None:
         """Handle the removal of a visible version: if it was a surplus, start its `_COOLDOWN`."""

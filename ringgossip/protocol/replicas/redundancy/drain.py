@@ -329,7 +329,7 @@ class Drain:
         self._run = None
         self._leaving_until = now + self._settings.leaving
         self._placement.draining = False
-        self._placement.unsecured = {}
+        self._placement.short_in_drain = {}
         self._zone_handover.end()
         out: Out = []
         out += self._context.serving.give_first([], now)  # The window's uploads lose their priority.

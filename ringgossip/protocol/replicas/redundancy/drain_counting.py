@@ -2,8 +2,9 @@
 
 An announced copy is not enough, because its holder may be leaving too. So the drain requests a pledge: an
 answer that the holder has checked its copy, and stays. A copy is confirmed if it is pledged, or is in the
-bucket, the cluster's optional object storage. Copies are counted by failure domain (`Candidate.place`), so
-nodes that share a disk are one copy. `holdings/required_copies.py` says how many are enough.
+bucket, the cluster's optional object storage. Copies are counted by failure domain
+(`Candidate.failure_domain`), so nodes that share a disk are one copy. `holdings/required_copies.py` says how
+many are enough.
 
 An original is another author's version that equals a file which we have left unpublished under `dedupe`. We
 cannot send it, so its copies are only counted. With too few, our own file is published.
@@ -113,11 +114,11 @@ class DrainCounting:
         if self._are_enough(run, item, expected):
             possible = expected_domains  # No new holder is needed.
         else:
-            self._placement.unsecured[item.record] = item.is_exact  # `bucket/audit.py` verifies these.
+            self._placement.short_in_drain[item.record] = item.is_exact  # `bucket/audit.py` verifies these.
             possible = expected_domains | self._possible_domains(item, stand_ins)
 
         without_room = self._placement.staying_members(item.without_room)
-        full_disks = {member.place for member in without_room if member.peer not in stand_ins}
+        full_disks = {member.failure_domain for member in without_room if member.peer not in stand_ins}
         has_all_possible = item.confirmed_copies >= len(possible - full_disks)
         if has_all_possible and self._suffice_in_small_cluster(item, confirmed):
             return
@@ -146,7 +147,7 @@ class DrainCounting:
         if self._context.endings.end_reason(item.record):
             return set()  # Only our pin keeps it, and no node would take it.
         members = (*self._placement.staying_members(holders), *self._offers.receivers(item))
-        domains: set[Hashable] = {member.place for member in members}
+        domains: set[Hashable] = {member.failure_domain for member in members}
         bucket = self._placement.bucket
         if bucket.takes(item.record.kind) or bucket.serves(item.record):
             domains.add(BUCKET)
@@ -183,7 +184,7 @@ class DrainCounting:
         announced_copies = placement.copies_with_bucket(record, holders)
         if any(copy.holder & (Holder.CONSUMER | READABLE_BUCKET) for copy in announced_copies):
             return False
-        downloaders = linked_and_staying(self._context, self._wants.pullers(record))
+        downloaders = linked_and_staying(self._context, self._wants.chosen_holder_ids(record))
         future_copies = placement.copies_on_nodes(record, downloaders)
         return any(copy.holder is Holder.CONSUMER for copy in future_copies)
 
@@ -212,7 +213,7 @@ class DrainCounting:
         halfway = (item.since + max(run.deadlines.values())) / 2
         awaits_audit = now < halfway and Copy(BUCKET, Holder.BUCKET_READABLE) in confirmed
         if awaits_audit:
-            self._placement.unsecured.setdefault(record, item.is_exact)
+            self._placement.short_in_drain.setdefault(record, item.is_exact)
         if awaits_pledge or awaits_audit:
             run.pending[item] = None
         elif was_confirmed is None:  # It was undecided, so our file can still be published.

@@ -130,7 +130,7 @@ class DrainCoverage:
         """Remove an item from all lists of open work. Its next count puts it back where it belongs."""
         for table in (run.lacking_copies, run.pending, run.to_offer, run.window):
             table.pop(item, None)
-        self._placement.unsecured.pop(item.record, None)
+        self._placement.short_in_drain.pop(item.record, None)
 
     # --- what needs copies --------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class DrainCoverage:
         newest = self._context.catalog.get(record.key)
         if newest is None:
             return True
-        if self._context.endings.end_reason(record) or self._context.endings.is_outlived(record):
+        if self._context.endings.end_reason(record) or self._context.endings.is_expired_earlier_file(record):
             return self.is_own(record) or not self._context.flags.is_pinned(record.key)
         has_sequence_conflict = record != newest and record.sequence == newest.sequence
         if has_sequence_conflict and not is_replicated_when_old(record):
@@ -165,7 +165,7 @@ class DrainCoverage:
             if item.is_exact or not has_later:
                 return False
         is_old_model = item.is_exact and not is_replicated_when_old(record)
-        is_outnumbered = is_old_model and self._older_versions.is_outnumbered(record)
+        is_outnumbered = is_old_model and self._older_versions.has_enough_later_versions(record)
         if is_outnumbered and not self._placement.is_of_last_whole_save(record):
             return False
         return not self.is_exempt(record)

@@ -90,11 +90,11 @@ class DrainOffers:
         Skips the disks of holders that have pledged the version, or still have time to.
         """
         holders = self._placement.staying_members(item.pledged_holders() + item.unanswered_holders())
-        disks_with_copy = {holder.place for holder in holders}
+        disks_with_copy = {holder.failure_domain for holder in holders}
         untried = [
             member
             for member in self.receivers(item)
-            if member.peer not in item.offers and member.place not in disks_with_copy
+            if member.peer not in item.offers and member.failure_domain not in disks_with_copy
         ]
         if not untried:
             return None

@@ -30,7 +30,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, SurvivorChanged, Tell, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.replicas.holdings.fallbacks import Fallbacks
+from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of, version_of
@@ -191,7 +191,7 @@ class LostVersions:
         if current is not None and entry_of(current) == entry:
             self._suspect_if_unavailable(newest, now)
         _, root = version_of(entry)
-        for record in self._catalog.namesakes(newest.kind, newest.name):
+        for record in self._catalog.unarchived_records_named(newest.kind, newest.name):
             # A rollback publishes an older version's content (`root`) again. Until some node has completed
             # it, the copies of that older version are its only source, and this may have been the last.
             if record.root == root and is_rollback(record) and not self._catalog.unlisted(record):

@@ -242,13 +242,13 @@ class OlderVersionRepair:
         object storage, `BUCKET`, is one too.
         """
         answers = self._answers.get(entry_of(record), _Answers())
-        with_its_games = [*self._placement.extractors(record), *answers.covered_by]
+        with_its_games = [*self._placement.peers_with_extract(record), *answers.covered_by]
         domains: dict[object, None] = {}
         for peer in self._placement.live_peers([*self._replica_map.holders(record), *with_its_games]):
             holder = self._rules.candidate(peer)
             if holder is not None and holder.name != record.origin:
-                domains[holder.place] = None
-        domains.pop(self._rules.myself().place, None)
+                domains[holder.failure_domain] = None
+        domains.pop(self._rules.myself().failure_domain, None)
         if self._placement.bucket.serves(record):
             domains[BUCKET] = None
         return domains
@@ -267,7 +267,7 @@ class OlderVersionRepair:
         receivers = []
         for node in self._placement.receivers(newest):
             has_data = self._replica_map.has_copy(node.peer, record) or node.peer in answers.covered_by
-            if has_data or node.place in domains:
+            if has_data or node.failure_domain in domains:
                 continue
             if not answers.is_in_cooldown(node.peer, now, is_needed=True):
                 receivers.append(node)
@@ -287,10 +287,10 @@ class OlderVersionRepair:
         out: Out = []
         for node in self._receivers(record, newest, now):
             answers = self._answers.setdefault(entry_of(record), _Answers())
-            is_needed = len(domains) < copies and node.place not in domains
+            is_needed = len(domains) < copies and node.failure_domain not in domains
             might_collect = _is_database(record) and selects(node, record)
             if is_needed:
-                domains[node.place] = None  # Assume that it accepts.
+                domains[node.failure_domain] = None  # Assume that it accepts.
             elif not might_collect or answers.is_in_cooldown(node.peer, now, is_needed=False):
                 continue
             answers.last_offer_needed[node.peer] = is_needed
@@ -407,7 +407,7 @@ class OlderVersionRepair:
         is_growing_file = KINDS[record.kind].live
         if not is_growing_file:
             return False
-        members_at_keep_limit = self._rules.census(record.kind).limiters
+        members_at_keep_limit = self._rules.census(record.kind).at_keep_limit
         return bool(members_at_keep_limit)
 
     def _doubt_answers_after_loss(self, record: Record) -> None:
@@ -516,7 +516,7 @@ class OlderVersionRepair:
             return "present"
         if record.sequence <= self._older_records.last_ended_sequence(newest):
             return "expired"  # The name was unlisted since.
-        if self._endings.is_outlived(record):
+        if self._endings.is_expired_earlier_file(record):
             return "expired"  # This earlier file has passed its lifetime.
         if is_needed:
             return refusal

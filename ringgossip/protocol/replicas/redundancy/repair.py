@@ -361,7 +361,7 @@ class Repair:
         missing_urgent = plan.copies - item.copies
         if missing_urgent > 0:
             return self._offering.offer(item.record, missing_urgent, item.tried, insist=True)
-        members_at_keep_limit = self._rules.census(item.record.kind).limiters
+        members_at_keep_limit = self._rules.census(item.record.kind).at_keep_limit
         if members_at_keep_limit:
             # Any further copy of a version beyond `keep:` would be evicted again.
             return self._offering.offer(item.record, missing, item.tried, insist=False)
@@ -477,7 +477,7 @@ class Repair:
         kinds = [
             kind
             for kind, record in self._own_sample_by_kind.items()
-            if self._rules.census_of(record).is_confined(zone)
+            if self._rules.census_of(record).has_no_holder_outside(zone)
         ]
         if not kinds:
             return []

@@ -93,7 +93,7 @@ class Causes:
             case Cause.EXPIRED:
                 return _require(self._endings.is_surely_expired(record), otherwise=Unmet.LISTED)
             case Cause.OUTLIVED:
-                is_past_lifetime = self._endings.is_outlived(record)
+                is_past_lifetime = self._endings.is_expired_earlier_file(record)
                 return _require(is_past_lifetime, otherwise=Unmet.LISTED)
             case Cause.GC | Cause.FORCED_GC:
                 return self._unmet_for_gc(removal)
@@ -275,14 +275,14 @@ class Causes:
         author's zone (a group of nodes that may fail together).
         """
         record = removal.record
-        is_withdrawn_or_expired = self._endings.is_given_up(record)
+        is_withdrawn_or_expired = self._endings.is_withdrawn_or_expired(record)
         if is_withdrawn_or_expired and not record.life.offloaded:
             return None
         unmet = self._unmet_for_pledges(purpose, removal)
         if unmet in (Unmet.NO_HOLDER, Unmet.TOO_FEW):
             return unmet
         staying = [holder.peer for holder in self._placement.staying_members(removal.holders)]
-        if self._placement.is_last_outside(record, staying):
+        if self._placement.is_last_copy_outside_zone(record, staying):
             return Unmet.LAST_OUTSIDE
         return unmet
 

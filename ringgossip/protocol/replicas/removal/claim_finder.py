@@ -110,7 +110,7 @@ class ClaimFinder:
         """
         if not is_extract(record.key) or self._endings.end_reason(record) is not Unlisted.RETIRED:
             return False
-        is_withdrawn = self._endings.is_given_up(record)
+        is_withdrawn = self._endings.is_withdrawn_or_expired(record)
         if is_withdrawn:
             return False
         has_database_ended = bool(self._endings.source_end_reason(record))
@@ -123,7 +123,7 @@ class ClaimFinder:
         if not self._endings.end_reason(record):
             return True
         # Its name has ended. That spares it if only a later file of that name has expired or was renamed.
-        return self._endings.outlasts_its_name(record)
+        return self._endings.is_offloaded_under_ended_name(record)
 
     def _is_history_of_renamed(self, record: Record) -> bool:
         """Return whether `versions: N` keeps this version under a name whose file was renamed."""

@@ -195,7 +195,7 @@ class Eviction:
         if not self._relies_on_keepers(removal):
             return stand_ins
         if removal.cause is Cause.SURPLUS:
-            keepers = self._wants.pullers(removal.record)
+            keepers = self._wants.chosen_holder_ids(removal.record)
         else:
             linked = [peer for peer in stand_ins if self._dialing.linked(peer)]
             keepers = self._keepers(removal, linked)
@@ -258,7 +258,7 @@ class Eviction:
         # A member that has only been offered the version is ranked as if it had it.
         incumbents = [(holder.peer, record.sequence) for holder in replica_holders]
         if not self._guard.needs_exact_version(record):
-            incumbents.extend(self._placement.incumbents(record))
+            incumbents.extend(self._placement.holders_with_sequences(record))
 
         census = self._rules.census_beyond_keep(record)
         before_us = []
@@ -468,11 +468,11 @@ class Eviction:
         before_us = self._ranked_before_us(record, holders)
         if self._are_enough(removal, before_us):
             return False  # They are its keepers.
-        nodes_with_limit = sorted(self._rules.census(record.kind).limiters)
+        nodes_with_limit = sorted(self._rules.census(record.kind).at_keep_limit)
         possible_holders = dict.fromkeys((*holders, *nodes_with_limit))
         return self._are_enough(removal, possible_holders)
 
-    def has_share(self) -> bool:
+    def is_keeper_beyond_limits(self) -> bool:
         """Return whether this node is a keeper of any version beyond its limits."""
         return bool(self._share)
 
@@ -662,7 +662,7 @@ class Eviction:
         """
         if not held.life.offloaded or not self._versions.is_ours(held):
             return False
-        return not self._demand.has_offloaded(held) and not self._flags.was_asked(held.key)
+        return not self._demand.has_offloaded(held) and not self._flags.was_requested(held.key)
 
     def _is_evicting(self, held: Record, now: float) -> bool:
         eviction = self._pending.get(entry_of(held))

@@ -131,7 +131,7 @@ class Guard:
             return blocking_claims
         return self.causes.unmet_condition(removal, claims)
 
-    def is_superseded(self, record: Record, now: float) -> bool:
+    def may_drop_as_superseded(self, record: Record, now: float) -> bool:
         """Return whether a superseded version may be dropped: no claim keeps it any more."""
         return not self.obstacle(RemoveCopy(record, Cause.SUPERSEDED, "it is superseded"), now)
 
@@ -196,7 +196,7 @@ class Guard:
             newest = self._catalog.get(held.key)
             if newest is None or self._catalog.unlisted(newest):
                 continue
-            is_past_lifetime = self._endings.is_outlived(held)
+            is_past_lifetime = self._endings.is_expired_earlier_file(held)
             if not is_past_lifetime:
                 pairs.append((held, newest))
         return pairs
@@ -212,7 +212,7 @@ class Guard:
 
     # --- a user's file ----------------------------------------------------------------------------
 
-    def original_obstacle(self, key: ArtifactKey, may_expire: bool, root: bytes | None = None) -> str:
+    def offload_obstacle(self, key: ArtifactKey, may_expire: bool, root: bytes | None = None) -> str:
         """Return why `offload` must not delete the user's file; empty if the cluster would keep its content.
 
         `root` is the file's hash, if known. `may_expire` says that the artifact is going to expire. The

@@ -218,7 +218,7 @@ class KeepRules:
         """Update the windows after a change of an artifact's record, rank, pin, or copies here.
 
         The *rank* matters when several authors publish one name, such as `best.pth`: this node may no longer
-        want a version that other authors' versions have outranked (`policy/ranking.py`).
+        want a version that other authors' versions have outranked (`policy/outranked_versions.py`).
 
         Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
         could fill every disk with them.
@@ -273,7 +273,7 @@ class KeepRules:
             if record not in windows.expected.beyond:
                 # It fits again, as when newer versions have ended or are lost. Have the policy decide anew
                 # whether to download it.
-                self._rules.reconsider(record, now)
+                self._rules.rescan_artifact(record, now)
             elif self._transfer.wanted(record.key) == record:
                 self._overtaken.add(record)
                 self._due = min(self._due, now)

@@ -95,7 +95,11 @@ class OffloadVerification:
 
     def verified_holders(self, check: Check) -> list[Candidate]:
         """Return one member for each disk on which the version was verified and still is."""
-        by_disk = {node.place: node for node in self._eligible_holders(check) if check.answers.get(node.peer)}
+        by_disk = {
+            node.failure_domain: node
+            for node in self._eligible_holders(check)
+            if check.answers.get(node.peer)
+        }
         return list(by_disk.values())
 
     def _eligible_holders(self, check: Check) -> list[Candidate]:
@@ -118,19 +122,19 @@ class OffloadVerification:
         still_holding = {holder.peer for holder in holders}
         check.answers = {peer: granted for peer, granted in check.answers.items() if peer in still_holding}
         # The disks that have verified the version, or are expected to. No more than needed are asked.
-        disks = {holder.place for holder in self.verified_holders(check)}
+        disks = {holder.failure_domain for holder in self.verified_holders(check)}
         time_to_hash = check.record.size / _MIN_HASH_RATE
         out: Out = []
         for holder in holders:
             if len(disks) >= check.copies:
                 break
-            if holder.place in disks:
+            if holder.failure_domain in disks:
                 continue
             if holder.peer not in check.overdue_at:
                 check.overdue_at[holder.peer] = now + _GRACE + time_to_hash
             is_silent = now >= check.overdue_at[holder.peer]
             if not is_silent and not check.has_refused(holder.peer):
-                disks.add(holder.place)
+                disks.add(holder.failure_domain)
             out += self._request_if_due(check, holder.peer, now)
         missing_copies = check.copies - len(disks)
         if missing_copies > 0:

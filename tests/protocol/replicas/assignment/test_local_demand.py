@@ -1,7 +1,7 @@
 """What a node's own users request, and how urgent its downloads are."""
 
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.weights import Lane, rank_of
+from ringgossip.protocol.policy.download_order import Lane, rank_of
 from ringgossip.simulation.world import PeerSpec
 from tests.helpers.cores import ask
 from tests.protocol.placement_worlds import core, placed, published, together

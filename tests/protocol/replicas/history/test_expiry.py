@@ -73,11 +73,11 @@ def test_older_version_of_the_same_epoch_lives_as_long_as_the_newest():
     query, endings = core(world, 1).query, core(world, 1).machines.endings
     first = query.record(KEY)
     for _ in range(2):
-        assert not endings.is_outlived(first)
+        assert not endings.is_expired_earlier_file(first)
         world.run(170.0)
         world.publish(0, "games", "g.db", size=query.record(KEY).size + KB)
         world.run(5.0)
-    assert not endings.is_outlived(first)
+    assert not endings.is_expired_earlier_file(first)
 
 
 def test_manual_example_is_a_valid_configuration(tmp_path):

@@ -202,8 +202,8 @@ def test_status_and_explain_name_the_awaited_holder() -> None:
     query, now = core(world, AUTHOR).query, world.nodes[AUTHOR].clock()
     [note] = [found for found in query.problems(now) if found.code == "holders_awaited"]
     assert "trainer until" in note.message and "trainer until" in str(query.explain(KEY, "p1", now))
-    assert not query.missing_copies(now)
-    assert query.count_short() == len(query.below_copies(now)) > 0
+    assert not query.shortage_ages(now)
+    assert query.count_under_replicated() == len(query.under_replicated(now)) > 0
 
 
 @pytest.mark.parametrize(("is_last", "copies"), [(False, 2), (True, 3)])

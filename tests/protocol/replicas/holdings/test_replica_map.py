@@ -9,10 +9,10 @@ from pytest import MonkeyPatch
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import LINK, LimitHit, LinkId, Send
+from ringgossip.protocol.core import LINK, LimitHit, LinkId, Out, Send
 from ringgossip.protocol.replicas.holdings import replica_map
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
-from ringgossip.protocol.replicas.holdings.replica_map import Out, ReplicaMap, entry_of
+from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted
 from tests.helpers.artifacts import Origin, manifest_of
 

@@ -14,7 +14,7 @@ TICKET = 10**6
 
 def lag(world: World, index: int) -> float:
     now = world.nodes[index].clock()
-    return now - min(core(world, index).query.unsent_artifacts().values(), default=now)
+    return now - min(core(world, index).query.unsent_since().values(), default=now)
 
 
 def begin_stop(world: World, index: int) -> None:

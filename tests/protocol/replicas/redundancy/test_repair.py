@@ -300,7 +300,7 @@ def test_drain_asks_each_refuser_once_per_round_and_ignores_unsolicited_refusals
 def test_unattainable_second_copies_do_not_block_first_copies_in_drain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("ringgossip.protocol.replicas.redundancy.drain._WINDOW_ITEMS", 8)
+    monkeypatch.setattr("ringgossip.protocol.replicas.redundancy.drain_offers._WINDOW_ITEMS", 8)
     world = ephemeral(*quiet(2))
     refuse_offers(world, 1), refuse_offers(world, 2)
     for number in range(30):

@@ -165,7 +165,7 @@ def test_growing_log_is_evicted_at_the_disks_limit_and_stays_away_until_there_is
     assert folder.replicas() == [] and "files/n0/log" in folder.problem("keep_reached")
     folder.publish("log", size=2 * 10**8)
     fill(59.9)  # It receives again, but has no room for the log.
-    assert core(folder.world, READER).query.missing() == 0 and folder.replicas() == []
+    assert core(folder.world, READER).query.missing_version_count() == 0 and folder.replicas() == []
     folder.publish("log", size=12 * KB)
     fill(30)
     assert folder.replicas() == ["log"] and "files/n0/log" not in folder.problem("keep_reached")

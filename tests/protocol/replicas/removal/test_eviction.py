@@ -250,9 +250,9 @@ def test_eviction_flags_have_their_own_larger_limit(monkeypatch: MonkeyPatch) ->
     flags, origin = PersistedFlags(), Origin()
     gone = [origin.record(manifest_of(1), f"{number}.db") for number in range(4)]
     for record in gone[:3]:
-        flags.evict(record)
+        flags.mark_evicted(record)
     assert all(map(flags.is_evicted, gone[:3]))
-    flags.evict(gone[3])
+    flags.mark_evicted(gone[3])
     assert [flags.is_evicted(record) for record in gone] == [False, True, True, True]
 
 

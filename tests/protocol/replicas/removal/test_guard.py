@@ -11,7 +11,7 @@ from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal import guard
-from ringgossip.protocol.replicas.removal.guard import Unmet
+from ringgossip.protocol.replicas.removal.causes import Unmet
 from tests.protocol.replicas.guarded_node import FUTURE, PAST, SERIES, Node
 
 
@@ -194,11 +194,11 @@ def test_predecessor_of_the_current_epoch_is_not_removed_as_outlived(node):
 def test_only_an_earlier_epoch_is_outlived_and_only_after_a_comparison_of_catalogs(node):
     old = node.hold(kind="games", **PAST)
     node.know(kind="games", **FUTURE)
-    assert not node.m.endings.is_outlived(old)
+    assert not node.m.endings.is_expired_earlier_file(old)
     node.know(kind="games", metadata={EPOCH: 3}, **FUTURE)
-    assert node.m.endings.is_outlived(old)
+    assert node.m.endings.is_expired_earlier_file(old)
     node.m.anti_entropy.exchanges = 0
-    assert not node.m.endings.is_outlived(old)
+    assert not node.m.endings.is_expired_earlier_file(old)
 
 
 # --- pledges --------------------------------------------------------------------------------------
@@ -250,9 +250,9 @@ def test_first_version_overwrites_nothing(node):
 
 def test_original_stays_if_its_version_will_end_or_has_ended(node):
     record = node.hold(by="here")
-    assert not node.guard.original_obstacle(record.key, may_expire=False)
-    assert node.guard.original_obstacle(record.key, may_expire=True)
-    assert node.guard.original_obstacle(node.withdraw(record).key, may_expire=False)
+    assert not node.guard.offload_obstacle(record.key, may_expire=False)
+    assert node.guard.offload_obstacle(record.key, may_expire=True)
+    assert node.guard.offload_obstacle(node.withdraw(record).key, may_expire=False)
 
 
 def test_removal_that_the_guard_allows_waits_for_no_pledge(node):

@@ -159,7 +159,9 @@ class Ranking:
     def _rank(self, kind: str, name: str) -> Out:
         """Rank a name's authors; return a notice for each listed file or bundle whose verdict has changed."""
         catalog = self._catalog
-        listed = [newest for newest in catalog.namesakes(kind, name) if not catalog.unlisted(newest)]
+        listed = [
+            newest for newest in catalog.unarchived_records_named(kind, name) if not catalog.unlisted(newest)
+        ]
         before = self._standings.pop((kind, name), _UNCONTESTED)
         after = self._standing_among(listed) if len(listed) > 1 else _UNCONTESTED
         if after.outranked:

@@ -8,7 +8,7 @@ from ringgossip.content.record import Life
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import RankChanged
-from ringgossip.protocol.policy.ranking import Ranking
+from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.simulation.signer import Authority
 from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
 
