@@ -162,7 +162,7 @@ def import_hosts(
 def _keep_for_disk(node: "NodeRules", data: Path) -> str:
     """Return the `keep:` for games that suits the disk of `data` on this machine; empty if unknown."""
     from ringgossip.config.settings import DiskRules
-    from ringgossip.protocol.policy.capacity import keep_line, room_for_replicas
+    from ringgossip.protocol.policy.keep_advice import keep_line, room_for_replicas
     from ringgossip.storage.files.disk import disk_use
 
     data = Path(os.path.expanduser(data)).absolute()  # noqa: PTH111 (`Path` raises for an unknown user)

@@ -148,7 +148,7 @@ class Arrears:
             return None  # Only a link keeps us informed of its copies.
         if not self._rules.is_wanted_by(peer, record):
             return None
-        is_kept_state = record.kind in member.limits and _may_be_kept_state(held, record)
+        is_kept_state = record.kind in member.kinds_at_keep_limit and _may_be_kept_state(held, record)
         if held and not is_kept_state:
             return held
         # The member may have evicted the artifact on purpose, so we need a visible cause.

@@ -22,7 +22,7 @@ from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
-from ringgossip.protocol.replicas.deleted_games import hidden_deletions
+from ringgossip.protocol.replicas.deleted_games import hidden_deletions, missed_games
 from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
@@ -152,6 +152,7 @@ def test_spare_that_stays_on_a_short_disk_is_found(monkeypatch: pytest.MonkeyPat
 
 
 def test_clean_up_that_new_games_hide_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(missed_games, "has_deleted_games_of", lambda *_: True)
     monkeypatch.setattr(hidden_deletions, "has_deleted_games_of", lambda *_: True)
     assert_found("deleted games dropped", "window_of_games_rolls")
 

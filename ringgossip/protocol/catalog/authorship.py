@@ -563,7 +563,7 @@ class Authorship:
         return known.life.versions != draft.life.versions or known.life.lifetime != draft.life.lifetime
 
     def record_persisted(self, record: Record) -> int | None:
-        """Mark a record as persisted and return its ticket. Call `next_after` once it is in the catalog."""
+        """Mark a record as persisted and return its ticket. Call `start_next` once it is in the catalog."""
         queue = self._queues.get(record.key)
         if queue is None or queue.writing is None or queue.writing[1] != record:
             return None
@@ -578,7 +578,7 @@ class Authorship:
         queue.waiting.appendleft(queue.requested)
         return self._write_next(key, queue)
 
-    def next_after(self, key: ArtifactKey) -> Out:
+    def start_next(self, key: ArtifactKey) -> Out:
         """Write the next queued publication of this artifact, if any."""
         queue = self._queues.get(key)
         return [] if queue is None else self._write_next(key, queue)
@@ -588,7 +588,7 @@ class Authorship:
         ticket = self.record_persisted(record)
         if ticket is None:
             return []
-        return [PublishRefused(ticket, reason, again=True, by_disk=True), *self.next_after(record.key)]
+        return [PublishRefused(ticket, reason, again=True, by_disk=True), *self.start_next(record.key)]
 
     def on_own_record_received(self, record: Record, ours: Record | None, now: float) -> Out:
         """Republish our version above a received record of ours, which this store has lost or never had.

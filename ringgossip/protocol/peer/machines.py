@@ -316,7 +316,7 @@ class Machines:
             reader_of=self._reader_on_link,
             accepts_planes=self.rules.accepts_planes,
             is_wanted_by=self.rules.is_wanted_by,
-            is_lasting=self.rules.is_lasting,
+            is_lasting=self.rules.is_expected_to_stay,
             is_inside=self.rules.is_in_our_zone,
             is_outside=self.rules.is_in_other_zone,
             lag=self.membership.lag,
@@ -386,7 +386,7 @@ class Machines:
             # `shared_storage` looks up the versions that we want; if that fails, we want our own copy.
             is_unreadable=lambda record, asked: self.shared_storage.must_download_instead(record, asked),
             # `keep` cancels the downloads that we no longer want, so it needs both `wants` and `transfer`.
-            would_evict=lambda record: self.keep.skip_if_evictable(record),
+            would_evict=lambda record: self.keep.skip_or_postpone(record),
             # `backups` needs the chosen holders, to remove a copy for which we are no longer chosen.
             may_volunteer=lambda record: self.backups.may_volunteer(record),
         )

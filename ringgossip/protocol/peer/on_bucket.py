@@ -95,7 +95,7 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     has_other_newest = notice.is_new  # Otherwise we have only learned more about what the bucket has.
     previous_entry = notice.before
     archived = m.catalog.archive.find(notice.key_hash)
-    if archived is not None:
+    if archived is not None:  # The artifact has ended, and its record has moved from memory to disk.
         if m.bucket.uploads.awaits_end(archived):
             m.catalog.recall(notice.key_hash)
         elif has_other_newest and not previous_entry:
@@ -108,7 +108,7 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     out: Out = []
     if has_other_newest and key.origin == m.name:
         out += _report_own_version_stored(m, key)
-    if previous_entry:
+    if previous_entry:  # That version was the bucket's newest, and may have had no other holder.
         m.lost_versions.on_copy_dropped(previous_entry, now)
     m.bucket.uploads.on_stored_version_changed(newest, now)
     m.pending_fetches.check(key, now)

@@ -82,7 +82,8 @@ def store_certificate(m: Machines, certificate: NodeCertificate, now: float) -> 
     out: Out = [PersistCertificate(certificate.der)]
     out += m.membership.certificate_arrived(certificate, now)
     out += m.admission.certificate_arrived(certificate)
-    if certificate.retires or certificate.generation > 1:
+    revokes_others = certificate.retires or certificate.generation > 1
+    if revokes_others:
         m.bucket.discovery.orders_changed(now)
     if m.catalog.retired(certificate.name) != old_retired_generation:
         out += _on_name_retired(m, certificate, now)

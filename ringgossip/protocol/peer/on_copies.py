@@ -58,6 +58,7 @@ def on_copy_found(m: Machines, record: Record, now: float) -> Out:
     out += m.transfer.unwant(record.key, now)
     newest = m.catalog.get(record.key)
     if newest is not None and newest != record and m.wants.wants_now(newest, now):
+        # The file was an older version, and `unwant` has cancelled the download of any version.
         out += m.transfer.want(newest, now)
     return out
 
@@ -179,7 +180,7 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
     """
     out = m.trash.forget(record)
     if not m.inventory.holds(record):
-        return out
+        return out  # It was only in the trash, or has been removed already.
     m.hidden_deletions.on_copy_damaged(record)
     was_predecessor = m.versions.is_predecessor(record)
     m.versions.on_copy_lost(record)
@@ -251,9 +252,8 @@ def _stop_holding(m: Machines, removal: RemoveCopy, now: float, *, was_visible: 
         m.backups.on_copy_removed(removal, now)
         may_return = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
         if not may_return and not m.catalog.is_unlisted(record.key):
-            out += m.flags.mark_evicted(
-                record
-            )  # Without this flag we would download the listed version again.
+            # Without this flag we would download the listed version again.
+            out += m.flags.mark_evicted(record)
     if removal.cause is Cause.REDUNDANT:
         m.rules.on_predecessor_removed(now)
     out += m.older_version_repair.on_copy_removed(removal)

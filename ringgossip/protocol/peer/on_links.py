@@ -54,7 +54,7 @@ def _admit(
         # Do not redial a seed that turned out to be this node or an already linked peer.
         m.membership.seed_answered(address, peer)
         return out
-    if replaces_link:
+    if replaces_link:  # What was under way on the old link is lost with it.
         out += on_members.on_link_gone(m, peer, now, replaced=True)
     out += m.breakers.worked(peer, BY_DIALLING)
     out += on_certificates.store_certificate(m, certificate, now)

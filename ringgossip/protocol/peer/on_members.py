@@ -124,7 +124,8 @@ def on_route_failed(m: Machines, failure: RouteFailed, now: float) -> Out:
 def on_route_worked(m: Machines, notice: RouteWorked, now: float) -> Out:
     """Close a route's breaker, and resume the requests that were waiting for its trial."""
     out = m.breakers.worked(notice.peer, notice.route)
-    if out:
+    has_breaker_closed = bool(out)
+    if has_breaker_closed:
         out += m.transfer.wake(now)
     return out
 

@@ -29,17 +29,23 @@ def on_record_persisted(m: Machines, record: Record, now: float) -> Out:
     """Handle a persisted record. If it is our own, admit and announce it."""
     ticket = m.authorship.record_persisted(record)
     if ticket is None:
-        return []
+        return []  # No publication waits for this record: a peer has sent it, for example.
     before = m.catalog.get(record.key)
     is_newer = before is None or before.sequence < record.sequence
-    if is_newer or record.sequence == MAX_SEQUENCE:
+    # No record can be numbered above `MAX_SEQUENCE`. There ours may replace one with the same number: the
+    # catalog breaks the tie.
+    may_win_tie = record.sequence == MAX_SEQUENCE
+    if is_newer or may_win_tie:
         m.catalog.admit(record)
     if m.catalog.get(record.key) != record:
-        # Another record of this artifact has entered the catalog while ours was being written.
+        # While our version 4 was being written, a peer sent us version 9, which we had signed before we lost
+        # our disk. Sign ours again with a higher number.
         return m.authorship.renumber_overtaken(record.key)
     out: Out = []
     has_new_content = before is not None and before.root != record.root
-    if has_new_content:  # These two flags were about the previous file.
+    if has_new_content:
+        # A new file has taken the name, so forget what we noted about the previous one: that it was offloaded
+        # or lost with a disk (*detached*), or was outdated because it came from a backup (*overtaken*).
         out += m.flags.forget_detached(record.key)
         out += m.flags.forget_overtaken(record.key)
     if _has_no_content_to_spread(m, record):
@@ -47,7 +53,8 @@ def on_record_persisted(m: Machines, record: Record, now: float) -> Out:
     else:
         out += _on_version_published(m, record, before, now)
     out.append(Published(ticket, record, unchanged=False))
-    out += m.authorship.next_after(record.key)
+    # An artifact's records are written one at a time, so another publication may be waiting for this one.
+    out += m.authorship.start_next(record.key)
     return out
 
 
@@ -81,6 +88,7 @@ def _push(m: Machines, record: Record, now: float) -> Out:
     targets, refusals = m.spreading.push_targets(record, now)
     is_update_of_growing_file = record.is_routine
     if is_update_of_growing_file:
+        # `on_record_admitted` has already passed it to `announcing`. Track only the peers that it notifies.
         targets = [peer for peer in targets if m.announcing.is_notified(peer, record)]
     else:
         out += _announce(m, record, targets)
@@ -114,9 +122,19 @@ def roll_back(
     *,
     overrides_file: bool = True,
 ) -> Out:
-    """Publish the content of `target` in place of the version `current`; answered like `publish`."""
+    """Publish the content of `target` in place of the version `current`; answered like `publish`.
+
+    We saved `model.pth` and `optimizer.pth` as version 7, and overwrote both with a bad version 8. The user
+    rolls back. This is called for each file, and publishes the bytes of 7 (`target`) as version 9.
+
+    - `partners` names the other files of the save (`pack_save`), so that readers get the two together.
+    - With `overrides_file`, version 9 notes the content of 8, which is still in the user's folder, so that
+      finding it there does not undo the rollback. A job that resumes from an earlier step passes False: it
+      will write those bytes again, and they must then be published.
+    """
     own_key = target.key._replace(origin=m.name)
     out: Out = []
+    # The inventory may still list our version 7, whose file was overwritten. It cannot supply the bytes of 9.
     for record in m.versions.drop_overwritten(own_key, target.root):
         out.append(Drop(record))
         out += on_copies.on_copy_dropped(m, record, now)
@@ -140,6 +158,7 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
     m.expiry.schedule_sweep_for(record, now)
     m.keep.on_artifact_changed(key, now)
     m.eviction.on_pin_changed(now)
+    # Only the author can sign a pin into the record. Any other node's pin is local, and is complete already.
     if key.origin == m.name:
         out += m.authorship.pin(ticket, record, pinned, now)
     else:

@@ -133,6 +133,7 @@ def on_records_verified(m: Machines, batch: int, reasons: tuple[str | None, ...]
     out = result.effects
     for record, sender, before in result.records:
         if before is not None and _is_overtaken(m, before, record):
+            # This disk was restored from a backup with our version 3, and a peer now sends us our version 5.
             out += m.flags.mark_overtaken(before.key, before.root)
         if m.versions.is_ours(record):
             # We know all that this index wrote, so this record is from a lost disk, or from after a backup.
@@ -234,7 +235,7 @@ def _report_admission(m: Machines, record: Record, was_listed: bool, now: float)
         return [Tell(ArtifactAnnounced(artifact, record.sequence, record.size))]
     if why_unlisted is Unlisted.EXPIRED:
         if not was_listed:
-            return []
+            return []  # We did not list it before either, so nothing has changed for our user.
         return [Tell(_expiry_event(m, record))]
     out: Out = []
     if why_unlisted is Unlisted.NOT_PERMITTED:
@@ -327,9 +328,9 @@ def on_want_changed(m: Machines, change: WantChanged, now: float) -> Out:
     """Start or stop downloading a version after the policy re-evaluated it."""
     record = change.record
     if m.catalog.get(record.key) != record:
-        return []
+        return []  # Another record has replaced it since the policy decided.
     if m.expired_downloads.is_finishing(record.key) and not change.wanted:
-        return []
+        return []  # It has expired during its download, which is allowed to finish.
     if change.wanted:
         return m.transfer.want(record, now)
     downloading = m.transfer.wanted(record.key)

@@ -215,7 +215,7 @@ def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: f
     if code == "disk":
         m.offering.on_offer_declined_for_size(newest.key, peer)
     if code.startswith(("failed:", "not_wanted")):
-        return []
+        return []  # These are about one version. `spreading` notes only refusals of a whole kind.
     out: Out = []
     for effect in m.spreading.on_refusal(peer, newest.kind, code):
         if isinstance(effect, Tell):  # throttled, in case the answer keeps changing

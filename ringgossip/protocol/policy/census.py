@@ -192,10 +192,12 @@ class Census:
 
         # The members that would release an outranked version, also if their disks accept nothing just now.
         self.releasing_if_outranked = frozenset(
-            member.peer for member in everyone if kind in member.ranks and self._takes(member)
+            member.peer for member in everyone if kind in member.ranked_kinds and self._takes(member)
         )
         # The members that have reached a limit of their `keep:`.
-        self.at_keep_limit = frozenset(member.peer for member in everyone if kind in member.limits)
+        self.at_keep_limit = frozenset(
+            member.peer for member in everyone if kind in member.kinds_at_keep_limit
+        )
         self._enrolled_consumers = {
             member.name
             for member in everyone

@@ -50,10 +50,9 @@ class Candidate:
     zone: str = ""
     leaving: bool = False  # It has begun a drain, and its machine may be destroyed at any time.
     enrolled: bool = True  # False if it has joined with a token
-    ranks: tuple[
-        str, ...
-    ] = ()  # the kinds whose outranked versions it may not want: see `outranked_versions.py`
-    limits: tuple[str, ...] = ()  # the kinds of which there is more than its `keep:` allows
+    # The kinds whose outranked versions it may not want: see `outranked_versions.py`.
+    ranked_kinds: tuple[str, ...] = ()
+    kinds_at_keep_limit: tuple[str, ...] = ()  # There is more of these than its `keep:` allows.
     crowded: bool = False  # It has `keep:`, and a disk so full that others should keep the older versions.
 
     def is_outside(self, zone: str) -> bool:

@@ -103,9 +103,9 @@ class Members:
             leaving=LEAVING in facts.abilities,
             enrolled=JOINED not in facts.abilities,  # `JOINED` marks a node that joined with a token.
             # The kinds of which it may not want a version that other authors' versions have outranked.
-            ranks=tuple(kind for kind in RANKED_KINDS if RANKS + kind in facts.abilities),
+            ranked_kinds=tuple(kind for kind in RANKED_KINDS if RANKS + kind in facts.abilities),
             # The kinds for which it has reached a limit of its `keep:` setting.
-            limits=tuple(kind for kind in KINDS if LIMITS + kind in facts.abilities),
+            kinds_at_keep_limit=tuple(kind for kind in KINDS if LIMITS + kind in facts.abilities),
             # It has `keep:`, and a disk so full that other holders should keep the older versions.
             crowded=CROWDED in facts.abilities,
         )
@@ -187,7 +187,7 @@ class Members:
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
 
-    def is_lasting(self, peer: PeerId) -> bool:
-        """Return whether a member is expected to stay."""
+    def is_expected_to_stay(self, peer: PeerId) -> bool:
+        """Return whether a member is neither ephemeral nor leaving."""
         candidate = self.candidate(peer)
         return candidate is not None and not candidate.ephemeral and not candidate.leaving

@@ -129,7 +129,7 @@ class Rules:
         self.rate_limit_of = members.rate_limit_of
         self.compresses = members.compresses
         self.accepts_planes = members.accepts_planes
-        self.is_lasting = members.is_lasting
+        self.is_expected_to_stay = members.is_expected_to_stay
         self.rescan = self.rescans.request
         self.rescan_artifact = self.rescans.add
 
@@ -166,7 +166,7 @@ class Rules:
             excluded=settings.excluded(self.name),
             zone=facts.zone,
             enrolled=JOINED not in facts.abilities,
-            ranks=tuple(kind for kind in RANKED_KINDS if kind in delivered),
+            ranked_kinds=tuple(kind for kind in RANKED_KINDS if kind in delivered),
         )
 
     @property
@@ -195,7 +195,7 @@ class Rules:
     def _state_words(self, me: Candidate) -> set[str]:
         """Return the words that advertise this node's state, which metadata carries among its abilities."""
         words = set(self.bucket_ability.split())
-        words.update(RANKS + kind for kind in me.ranks)
+        words.update(RANKS + kind for kind in me.ranked_kinds)
         words.update(LIMITS + kind for kind in self.limited_kinds)
         if self.is_leaving:
             words.add(LEAVING)
@@ -413,7 +413,7 @@ class Rules:
             name = subject_of(record.name)
             return record.origin != self.name and self.settings.delivers_one_author(record.kind, name)
         member = self.candidate(peer)
-        return member is not None and record.origin != member.name and record.kind in member.ranks
+        return member is not None and record.origin != member.name and record.kind in member.ranked_kinds
 
     def is_wanted_by(self, peer: PeerId, record: Record) -> bool:
         """Return whether a member's role, `want:` or filters select a version that is not outranked there."""

@@ -40,7 +40,7 @@ class Desk:
         assert self.author.record_persisted(record) is not None
         self.catalog.admit(record)
         self.inventory.add(record)
-        return record, self.author.next_after(record.key)
+        return record, self.author.start_next(record.key)
 
 
 def test_sequence_is_persisted_before_the_next_is_assigned() -> None:

@@ -43,7 +43,7 @@ class Author:
         [effect] = out
         assert isinstance(effect, Persist | Published)
         self.machine.record_persisted(effect.record)
-        self.machine.next_after(effect.record.key)
+        self.machine.start_next(effect.record.key)
         self.catalog.admit(effect.record)
         self.inventory.add(effect.record)
         return effect.record

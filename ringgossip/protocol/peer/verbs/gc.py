@@ -47,10 +47,10 @@ def _empty_trash(m: Machines, reported: set[Record], *, dry_run: bool) -> Task[l
 
     A version that a request has put back into the inventory stays. It gets no second row if it is `reported`.
     """
-    unused = [record for record in m.trash.records() if not m.inventory.holds(record)]
+    unused = [record for record in m.trash.records() if not m.trash.is_recalled(record)]
     rows = [GcRow(record, is_newest=False, ended="history") for record in unused]
     for record in m.trash.records():
-        if m.inventory.holds(record) and record not in reported:
+        if m.trash.is_recalled(record) and record not in reported:
             rows.append(GcRow(record, is_newest=False, ended="history", obstacle=_IN_USE))
     if dry_run:
         return rows

@@ -20,21 +20,30 @@ an *extract*: a small database with only the deleted games. It decides just befo
 On the author's own machine, the user deletes games in order to free disk space. So the author keeps a version
 only if its deleted games have reached no other node, only well below the disk's limits, and only until
 `redundancy/older_version_repair.py` has sent it.
+
+`missed_games.py` tracks the games that were deleted before they reached us, and words the warning.
 """
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import bytes_text
 from ringgossip.content.descent import deleted_between, deleted_share, descent, has_deleted_games_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.problems import Problem, problem
+from ringgossip.problems import Problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Finalise, Out, Persist
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.deleted_games.extraction import MIN_BYTES, Extraction
+from ringgossip.protocol.replicas.deleted_games.missed_games import (
+    Loss,
+    MissedGames,
+    Obstacle,
+    has_missed_games,
+    warning_about,
+)
 from ringgossip.protocol.replicas.holdings.unsent_versions import UnsentVersions
 
 _MAX_WASTED_COPIES: Final = 8  # whole copies that a database's predecessors may waste
@@ -49,41 +58,15 @@ _MAX_OVERDRAFTS: Final = 4  # per database and hour
 _NEARLY_FULL: Final = 2**29  # If a copy would leave this many bytes free, it did not fail for lack of space.
 _HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
 _WARNING_TIME: Final = 24 * _HOUR
-_MAX_GAPS: Final = 16  # earlier gaps of a database that are remembered when a new one opens
 _MAX_DATABASES: Final = 10_000
 _ACCEPT: Final = ""  # the answer to an offer that has no code of refusal
 
 
-class _Obstacle(NamedTuple):
-    """Why deleted games were not kept, and what the user can do. Both texts appear in the warning."""
-
-    cause: str
-    remedy: str
-
-
-_MISSED: Final = _Obstacle(
-    "some were deleted before this node received them",
-    "set `collect: true` here to get those that other nodes kept; pause the clean-ups next time",
-)
-_OVER_QUOTA: Final = _Obstacle("another copy would exceed its quota", "raise `quota:`")
-_TOO_OFTEN: Final = _Obstacle(
+_OVER_QUOTA: Final = Obstacle("another copy would exceed its quota", "raise `quota:`")
+_TOO_OFTEN: Final = Obstacle(
     "recent games are deleted too often to keep a copy each time",
     "delete the oldest games first, or in larger batches",
 )
-
-
-class _Loss(NamedTuple):
-    """A version at which we had to give up deleted games, and why."""
-
-    record: Record
-    obstacle: _Obstacle
-
-
-class _Gap(NamedTuple):
-    """Two versions between which games were added and deleted again, so that neither has them."""
-
-    earlier: Record
-    later: Record
 
 
 class _Database:
@@ -94,15 +77,8 @@ class _Database:
         self.damaged: Record | None = None  # a formerly visible version, until the next download replaces it
         self.failed_at: int | None = None  # when the store last failed to keep a predecessor
         self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
-        self.not_kept: _Loss | None = None  # the last one
-        self.gaps: list[_Gap] = []
-
-    def latest_loss(self) -> _Loss | None:
-        """Return the latest version at which we missed deleted games, or could not keep them."""
-        losses = [_Loss(gap.later, _MISSED) for gap in self.gaps]
-        if self.not_kept is not None:
-            losses.append(self.not_kept)
-        return max(losses, key=lambda loss: loss.record.sequence, default=None)
+        self.not_kept: Loss | None = None  # the last one
+        self.missed = MissedGames()
 
 
 class HiddenDeletions:
@@ -133,7 +109,7 @@ class HiddenDeletions:
         """
         visible = self._versions.visible(record.key)
         if visible is None:
-            self._replace_damaged(record)
+            self._cover_deletions_since_damage(record)
         elif deleted_between(visible, record) and not self._versions.keeps_visible_as_predecessor(record):
             self._keep_if_needed(visible, record)
         self._update_gaps(visible, record)
@@ -141,15 +117,10 @@ class HiddenDeletions:
 
     def _update_gaps(self, visible: Record | None, arrived: Record) -> None:
         """Note the gap that a download opens, or else narrow the gaps into which it falls."""
-        if visible is not None and _has_missed_games(visible, arrived) and self._rules.takes(arrived):
-            database = self._database(arrived.key)
-            database.gaps = [*database.gaps[-_MAX_GAPS:], _Gap(visible, arrived)]
+        if visible is not None and has_missed_games(visible, arrived) and self._rules.takes(arrived):
+            self._database(arrived.key).missed.open_gap(visible, arrived)
         elif arrived.key in self._databases:
-            database = self._databases[arrived.key]
-            remaining: list[_Gap] = []
-            for gap in database.gaps:
-                remaining += _remaining_gaps(gap, arrived)
-            database.gaps = remaining
+            self._databases[arrived.key].missed.narrow_gaps(arrived)
 
     def persist_own_version(self, record: Record) -> Out:
         """Return the effects that store our own new version `record`.
@@ -162,30 +133,30 @@ class HiddenDeletions:
         out: Out = []
         if deleted_between(visible, record):
             out += self._keep_unsent(visible, record)
-        out.append(Persist(record, keep_predecessor=self._versions.is_kept_when_superseded(visible)))
+        out.append(Persist(record, keep_predecessor=self._versions.is_marked_to_keep(visible)))
         return out
 
-    def _keep_unsent(self, visible: Record, record: Record) -> Out:
+    def _keep_unsent(self, replaced: Record, successor: Record) -> Out:
         """Keep our visible version, if it fits, for the deleted games that no other node has received.
 
         A program writes games during a network outage, and deletes them before it is over. Our snapshot is
         then their only copy. Returns the effects that queue it for being sent.
         """
-        # Every version from the sequence `deleted_since` up to `visible` has all the deleted games.
-        if self._unsent_versions.is_sent(record.key, record.life.deleted_since):
+        # Every version from the sequence `deleted_since` up to `replaced` has all the deleted games.
+        if self._unsent_versions.is_sent(successor.key, successor.life.deleted_since):
             return []  # Another node has received one of those versions, and keeps the games.
-        if self._versions.keeps_visible_as_predecessor(record):
-            return self._hand_over(visible)
-        is_covered = self._rely_on_predecessor(visible, record)
+        if self._versions.keeps_visible_as_predecessor(successor):
+            return self._hand_over(replaced)
+        is_covered = self._rely_on_predecessor(replaced, successor)
         if is_covered:
             return []
-        database = self._database(record.key)
-        obstacle = self._obstacle_to_keeping(database, visible, record)
+        database = self._database(successor.key)
+        obstacle = self._obstacle_to_keeping(database, replaced, successor)
         if obstacle is not None:
-            database.not_kept = _Loss(record, obstacle)
+            database.not_kept = Loss(successor, obstacle)
             return []
-        self._versions.keep_when_superseded(visible)
-        return self._hand_over(visible)
+        self._versions.keep_when_superseded(replaced)
+        return self._hand_over(replaced)
 
     def consider_offer(self, offered: Record, newest: Record) -> str:
         """Return the code with which a collector declines another holder's predecessor; empty to accept it.
@@ -202,12 +173,12 @@ class HiddenDeletions:
             return "not_wanted"
         obstacle = self._obstacle_to_offer(offered)
         if obstacle is not None:
-            self._database(offered.key).not_kept = _Loss(offered, obstacle)
+            self._database(offered.key).not_kept = Loss(offered, obstacle)
             return "disk"
         self._clear_warning_about(offered)
         return _ACCEPT
 
-    def _obstacle_to_offer(self, offered: Record) -> _Obstacle | None:
+    def _obstacle_to_offer(self, offered: Record) -> Obstacle | None:
         """Return why we have no room for another holder's predecessor; None if we have."""
         if self._quotas.lacks_room(offered):
             return _OVER_QUOTA
@@ -230,7 +201,7 @@ class HiddenDeletions:
         if KINDS[record.kind].has_games and self._versions.visible(record.key) == record:
             self._database(record.key).damaged = record
 
-    def _replace_damaged(self, record: Record) -> None:
+    def _cover_deletions_since_damage(self, record: Record) -> None:
         """Handle a download that follows a damaged version, if one was noted.
 
         The damaged version cannot be kept. But a predecessor may have the games that were deleted since, and
@@ -252,83 +223,91 @@ class HiddenDeletions:
         put_newest(self._databases, key, database, _MAX_DATABASES)
         return database
 
-    def _rely_on_predecessor(self, visible: Record, record: Record) -> bool:
-        """Return whether a predecessor has the games deleted since `visible`; if so, mark it as needed."""
-        for kept in sorted(self._versions.predecessors_of(record.key), key=lambda held: held.sequence):
-            if has_deleted_games_of(kept.sequence, visible, record) and descent(kept, visible).is_same_file:
-                self._versions.rely_on(kept, visible)
+    def _rely_on_predecessor(self, replaced: Record, successor: Record) -> bool:
+        """Return whether a predecessor has the games deleted since `replaced`; if so, mark it as needed."""
+        for kept in sorted(self._versions.predecessors_of(successor.key), key=lambda held: held.sequence):
+            if (
+                has_deleted_games_of(kept.sequence, replaced, successor)
+                and descent(kept, replaced).is_same_file
+            ):
+                self._versions.rely_on(kept, replaced)
                 return True
         return False
 
-    def _keep_if_needed(self, visible: Record, record: Record) -> None:
-        """Keep `visible` for the games that the download `record` lacks, as the module's table says."""
-        is_covered = self._rely_on_predecessor(visible, record)
+    def _keep_if_needed(self, replaced: Record, successor: Record) -> None:
+        """Keep `replaced` for the games that the download `successor` lacks, as the module's table says."""
+        is_covered = self._rely_on_predecessor(replaced, successor)
         if is_covered:
             return
-        database = self._database(record.key)
+        database = self._database(successor.key)
         database.overdrafts = [
-            time for time in database.overdrafts if _is_published_within(_HOUR, time, record)
+            time for time in database.overdrafts if _is_published_within(_HOUR, time, successor)
         ]
-        obstacle = self._obstacle_to_keeping(database, visible, record)
+        obstacle = self._obstacle_to_keeping(database, replaced, successor)
         if obstacle is not None:
-            database.not_kept = _Loss(record, obstacle)
+            database.not_kept = Loss(successor, obstacle)
             return
-        if not self._rules.fits(record.kind, record.size):
-            database.overdrafts.append(record.life.published_at)
-        database.keeping = visible
-        self._versions.keep_when_superseded(visible)
+        if not self._rules.fits(successor.kind, successor.size):
+            database.overdrafts.append(successor.life.published_at)
+        database.keeping = replaced
+        self._versions.keep_when_superseded(replaced)
 
-    def _obstacle_to_keeping(self, database: _Database, visible: Record, record: Record) -> _Obstacle | None:
-        """Return why `visible` cannot be kept beside its successor `record`; None if it can."""
-        if record.size >= MIN_BYTES:
+    def _obstacle_to_keeping(
+        self, database: _Database, replaced: Record, successor: Record
+    ) -> Obstacle | None:
+        """Return why `replaced` cannot be kept beside `successor`; None if it can."""
+        if successor.size >= MIN_BYTES:
             max_wasted = _MAX_WASTED_COPIES
         else:
             max_wasted = _MAX_WASTED_SMALL_COPIES
-        if self._extraction.wasted_copies(record) >= max_wasted:
+        if self._extraction.wasted_copies(successor) >= max_wasted:
             return _TOO_OFTEN
-        if self._quotas.lacks_room(visible):
+        if self._quotas.lacks_room(replaced):
             return _OVER_QUOTA
-        if not self._has_room(database, visible, record):
-            return self._no_room_obstacle(record)
+        if not self._has_room(database, replaced, successor):
+            return self._no_room_obstacle(successor)
         return None
 
-    def _no_room_obstacle(self, record: Record) -> _Obstacle:
-        return _Obstacle(
+    def _no_room_obstacle(self, record: Record) -> Obstacle:
+        return Obstacle(
             "the disk has no room for another copy",
             f"make room for {bytes_text(record.size + self._headroom(record))} more within `disk:`",
         )
 
-    def _has_room(self, database: _Database, visible: Record, record: Record) -> bool:
+    def _has_room(self, database: _Database, replaced: Record, successor: Record) -> bool:
         """Return whether the disk can take one more copy of this database.
 
-        If `_headroom` is 0, the copy may even exceed the `disk:` limits: up to four times an hour, if at most
-        a quarter of its games were deleted, and if nothing is known to prevent its extract.
+        A database that needs headroom must stay that far below the `disk:` limits. Any other may reach
+        them, or even exceed them as an overdraft.
         """
         disk = self._rules.disk
         failed_at = database.failed_at
-        has_just_failed = failed_at is not None and _is_published_within(_HOUR, failed_at, record)
-        is_nearly_full = disk is not None and disk.free < record.size + _NEARLY_FULL
+        has_just_failed = failed_at is not None and _is_published_within(_HOUR, failed_at, successor)
+        is_nearly_full = disk is not None and disk.free < successor.size + _NEARLY_FULL
         if has_just_failed and is_nearly_full:
             # Trust the store's recent failure over our estimate. Only the store knows how much space its
             # reserve and its spare files leave.
             return False
-        headroom = self._headroom(record)
-        may_fill_disk = headroom == 0
-        if not may_fill_disk:
-            return self._rules.fits(record.kind, record.size + headroom)
-        if self._rules.fits(record.kind, record.size):
+        headroom = self._headroom(successor)
+        needs_headroom = headroom != 0
+        if needs_headroom:
+            return self._rules.fits(successor.kind, successor.size + headroom)
+        if self._rules.fits(successor.kind, successor.size):
             return True
-        # The copy would be an overdraft.
+        return self._may_overdraw(database, replaced, successor)
+
+    def _may_overdraw(self, database: _Database, replaced: Record, successor: Record) -> bool:
+        """Return whether `replaced` may exceed the `disk:` limits, because a small extract will follow."""
         if len(database.overdrafts) >= _MAX_OVERDRAFTS:
             return False
-        is_extract_small = deleted_share(visible, record) <= _MAX_EXTRACTED_SHARE
-        return is_extract_small and self._extraction.could_extract(visible)
+        is_extract_small = deleted_share(replaced, successor) <= _MAX_EXTRACTED_SHARE
+        return is_extract_small and self._extraction.could_extract(replaced)
 
     def _headroom(self, record: Record) -> int:
         """Return how many bytes must remain below the disk's limits after another copy is kept.
 
         That is a tenth of the disk for our own database, or if a predecessor has lost too many games for an
-        extract to save much. Otherwise it is 0.
+        extract to save much. Otherwise it is 0, and `_has_room` then also considers an overdraft.
         """
         disk = self._rules.disk
         if disk is None:
@@ -355,24 +334,12 @@ class HiddenDeletions:
         """Return a warning about the last database whose deleted games were not kept."""
         for key, database in reversed(self._databases.items()):
             visible = self._versions.visible(key)
-            loss = database.latest_loss()
+            loss = database.missed.latest_loss(database.not_kept)
             if visible is None or loss is None:
                 continue
             if _is_published_within(_WARNING_TIME, loss.record.life.published_at, visible):
-                text = f"games that were deleted from {key.text} were not kept here: {loss.obstacle.cause}"
-                remedy = f"if you need such games, {loss.obstacle.remedy}"
-                return [problem("deleted_games_not_kept", text, remedy)]
+                return [warning_about(key, loss)]
         return []
-
-
-def _has_missed_games(visible: Record, record: Record) -> bool:
-    """Return whether games were added after `visible`, and deleted again before `record`.
-
-    We hold a window of 1,000 games and go offline. The next version that we get reports 3,000 deletions, so
-    we never had 2,000 of those games.
-    """
-    deleted_more_than_we_had = deleted_share(visible, record) > 1
-    return deleted_more_than_we_had and not has_deleted_games_of(visible.sequence, visible, record)
 
 
 def _may_add_games(record: Record, others: list[Record]) -> bool:
@@ -388,18 +355,6 @@ def _may_add_games(record: Record, others: list[Record]) -> bool:
         if has_deleted_games_of(other.sequence, record, successor) and descent(other, record).is_same_file:
             return False
     return True
-
-
-def _remaining_gaps(gap: _Gap, arrived: Record) -> list[_Gap]:
-    """Return what remains of a gap, now that the version `arrived` is here.
-
-    We missed games between versions 10 and 40, and now receive 25. Games may still be missing between 10 and
-    25, between 25 and 40, in both ranges or in neither.
-    """
-    if not gap.earlier.sequence < arrived.sequence < gap.later.sequence:
-        return [gap]
-    parts = (_Gap(gap.earlier, arrived), _Gap(arrived, gap.later))
-    return [part for part in parts if _has_missed_games(part.earlier, part.later)]
 
 
 def _is_published_within(span: int, time: int, record: Record) -> bool:

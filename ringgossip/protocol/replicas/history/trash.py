@@ -11,6 +11,13 @@ announced, served, delivered, repaired, uploaded or counted, and ten thousand of
 down. When a user requests one, it is recalled (`trash_queries.py`): for a lease of ten minutes, it is both in
 the trash and in the inventory.
 
+| state of an overwritten or deleted version | in the inventory | in the trash | next |
+|---|---|---|---|
+| still claimed | yes | no | trashed by `put`; barred if its save exceeds the budget |
+| trashed | no | yes | recalled, or deleted at a limit (`trash_limits.py`) |
+| recalled | yes | yes | trashed when its lease ends; barred if `delete` comes first |
+| barred | yes | no, and may not enter | deleted when its last claim ends |
+
 The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first. A
 *save*, the files that a program wrote together, is deleted whole. The manual's "history" is the trash plus
 the copies that `undo_copies.py` keeps outside the budget.
@@ -21,7 +28,6 @@ A `Record` is the signed description of one version: `key` names the artifact, `
 
 from collections.abc import Iterable, Iterator
 from functools import partial
-from math import inf
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
@@ -35,28 +41,22 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Evict, Out, Restored, Tell
-from ringgossip.protocol.policy.quotas import Account, charge_of
+from ringgossip.protocol.replicas.history.trash_limits import TrashLimits
 from ringgossip.protocol.replicas.history.trash_order import (
-    AgeLimit,
     EndedSave,
-    Limit,
-    SizeLimit,
     saves_to_delete,
 )
-from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER, WEEK, time_for_ageing
-from ringgossip.protocol.replicas.removal.keep_window import counts_toward_newest
+from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER
 
 MAX_FILES: Final = 10_000
 _MAX_BYTES: Final = 20 * 10**9  # the cap on the default budget
 _DISK_SHARE: Final = 0.1  # the default budget, as a share of the disk
-_FREE_SHARE: Final = 0.2  # the share of the disk that the trash leaves free
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles all files of a save
 _INTERVAL: Final = 30.0  # seconds between routine checks
 _BATCH: Final = 1000  # files deleted per check
 _BATCH_PAUSE: Final = _DELAY / 10  # seconds until the next check, if more files have to go
 _DELETE_ROW: Final = 0  # stored in place of a time, it deletes the version's row of flags
 _EARLIEST_STORABLE_TIME: Final = _DELETE_ROW + 1
-_EXEMPT: Final = 0  # the weight of a save to which a limit does not apply
 
 
 def disk_at_start(restored: Restored) -> DiskUse | None:
@@ -111,6 +111,10 @@ class Trash:
             return list(self._save_of)
         return list(self._by_key.get(key, {}).values())
 
+    def is_recalled(self, trashed: Record) -> bool:
+        """Return whether a request has put a version of the trash back into the inventory, for a lease."""
+        return self._context.inventory.holds(trashed)
+
     def budget(self) -> int:
         """Return the most bytes that the trash may take.
 
@@ -136,20 +140,26 @@ class Trash:
     def ended_at(self, record: Record) -> int:
         """Return when a version that we hold was overwritten or deleted, in its author's Unix milliseconds.
 
-        If we did not see that happen, use the earliest publication of a later record that we know.
+        Its week in the trash runs from then. The source of the time depends on the version's state:
+
+        1. In the trash, its save has the time, which `put` took from 2 or 3 and stored on disk.
+        2. While it is still claimed, we have noted in memory when its successor was published.
+        3. Without that note, estimate it: the earliest publication of a later record that we know.
         """
         if record in self._save_of:
             return self._save_of[record].ended_at
         if record in self._noted_end_times:
             return self._noted_end_times[record]
-        # We have restarted since, or got it only afterwards.
+        return self._estimated_end_time(record)
+
+    def _estimated_end_time(self, record: Record) -> int:
+        """Return the end time of a version that ended before our restart, or before we received it."""
         newest = self._catalog.get(record.key) or record
         later = [
             held for held in self._versions.held_with_claims(record.key) if held.sequence > record.sequence
         ]
-        latest_change = self._catalog.record_governing_history(
-            newest
-        )  # `newest`, or another trainer's expiry of it
+        # This is `newest`, or another trainer's expiry of it.
+        latest_change = self._catalog.record_governing_history(newest)
         later.append(latest_change)
         return min(version.life.published_at for version in later)
 
@@ -205,7 +215,7 @@ class Trash:
         return [*out, flag_rows.store_trashed(record.key, record.sequence, ended_at)]
 
     def _add(self, record: Record, ended_at: int, now: float) -> None:
-        """Add a version as a save of its own. `_group` joins it with its other files at the next check."""
+        """Add a version as a save of its own. The next check joins it with its other files."""
         save = EndedSave(ended_at)
         save.add(record)
         self._save_of[record] = save
@@ -254,8 +264,9 @@ class Trash:
         if duplicate is None:
             return []
         ended_at = self.ended_at(duplicate)
+        was_recalled = self.is_recalled(duplicate)
         out = self.forget(duplicate)
-        if not self._context.inventory.holds(duplicate):
+        if not was_recalled:
             return [*out, Evict(duplicate)]
         # The duplicate is recalled, so it stays in the inventory until its lease ends.
         put_newest(self._noted_end_times, duplicate, ended_at, MAX_FILES)
@@ -301,7 +312,7 @@ class Trash:
         """Handle a new reading of the disk."""
         self._disk = disk
         self._size_at_reading = self.size
-        if self._saves and self.size > self._room_on_disk():
+        if self._saves and self.size > self._limits().room_on_disk():
             self._due = now
 
     def on_limits_changed(self, now: float) -> None:
@@ -319,8 +330,7 @@ class Trash:
         """
         out: Out = []
         for record in records:
-            is_recalled = self._context.inventory.holds(record)
-            if is_recalled:
+            if self.is_recalled(record):
                 out += self.forget(record)
                 self._barred[record] = None
             else:
@@ -331,11 +341,10 @@ class Trash:
 
     def wake(self, now: float) -> Out:
         """Delete the saves that are too old, or beyond a limit."""
-        out = self._group()
+        out = self._group_and_delete_oversized()
         wall = self._context.clock.wall(now)
-        to_delete = saves_to_delete(
-            self._limits(now), self._saves, wall, goes_first=self._is_by_restricted_author
-        )
+        limits = self._limits().in_order(now, budget=self.budget(), max_files=MAX_FILES)
+        to_delete = saves_to_delete(limits, self._saves, wall, goes_first=self._is_by_restricted_author)
         will_be_empty = len(to_delete) == len(self._saves)
         self._due = NEVER if will_be_empty else now + _INTERVAL
         deleted_files = 0
@@ -347,32 +356,40 @@ class Trash:
             out += self.delete(list(save.files), reason)
         return out
 
+    def _limits(self) -> TrashLimits:
+        return TrashLimits(self._context, self._saves, self._save_of, self._disk, self._size_at_reading)
+
     def _is_by_restricted_author(self, save: EndedSave) -> bool:
         """Return whether a save's author may not publish models, and so must not displace them."""
         signer = self._catalog.certificate(save.sample.signer)
         return signer is not None and not allows_kind(signer.may, "models")
 
-    def _group(self) -> Out:
-        """Join the new files with the others of their saves, and refuse the saves that exceed the budget."""
+    def _group_and_delete_oversized(self) -> Out:
+        """Join the new files with the others of their saves, and delete the saves that exceed the budget."""
         out: Out = []
         while self._ungrouped:
             record, _ = self._ungrouped.popitem()
             save = self._save_of[record]
-            files = members_of(record, partial(self._versions_ended_with, save)).files.values()
-            # A claim, such as a slow peer's download, may keep a part of the save out of the trash for now.
-            still_claimed = []
-            for file in files:
-                self._ungrouped.pop(file, None)
-                save_of_file = self._save_of.get(file)
-                if save_of_file is None:
-                    still_claimed.append(file)
-                elif save_of_file is not save:
-                    self._merge(save_of_file, into=save)
+            still_claimed = self._gather_files(record, into=save)
             whole_size = save.size + sum(file.size for file in still_claimed)
             if whole_size > self.budget():
                 self._barred |= dict.fromkeys(still_claimed)
                 out += self.delete(list(save.files), "its save exceeds the history's budget")
         return out
+
+    def _gather_files(self, record: Record, *, into: EndedSave) -> list[Record]:
+        """Merge the trashed files that were saved with `record`; return those that are not in the trash."""
+        files = members_of(record, partial(self._versions_ended_with, into)).files.values()
+        # A claim, such as a slow peer's download, may keep a part of the save out of the trash for now.
+        still_claimed = []
+        for file in files:
+            self._ungrouped.pop(file, None)
+            save_of_file = self._save_of.get(file)
+            if save_of_file is None:
+                still_claimed.append(file)
+            elif save_of_file is not into:
+                self._merge(save_of_file, into=into)
+        return still_claimed
 
     def _versions_ended_with(self, save: EndedSave, name: str) -> Iterator[Record]:
         """Yield the versions of a name, in the trash or the inventory, that ended when `save` did."""
@@ -391,115 +408,6 @@ class Trash:
             into.add(record)
             self._save_of[record] = into
 
-    def _limits(self, now: float) -> Iterator[Limit]:
-        """Yield the limits on the trash, in the order in which they are applied."""
-        wall = time_for_ageing(self._context.clock, now)
-        yield AgeLimit("its time in the history has passed", partial(_has_timed_out, wall))
-        yield from self._limits_of_keep(wall)
-        yield from self._limits_of_quotas()
-        yield SizeLimit("the history's budget is used up", self.budget(), lambda save: save.size)
-        yield SizeLimit("the history has too many files", MAX_FILES, lambda save: len(save.files))
-        yield SizeLimit("the disk is short of space", self._room_on_disk(), lambda save: save.size)
-
-    def _room_on_disk(self) -> float:
-        """Return how many bytes the trash may take without crowding out local writers or downloads."""
-        disk = self._disk
-        if disk is None:
-            return inf
-        allowed_growth = min(_spare_after_writers(disk), self._spare_after_downloads(disk))
-        return max(0.0, self._size_at_reading + allowed_growth)
-
-    def _spare_after_downloads(self, disk: DiskUse) -> int:
-        """Return the bytes that the largest refused download would leave above `floor_bytes`.
-
-        The result is negative if the trash has to shrink for that download.
-        """
-        refused_downloads = self._context.transfer.progress.refused()
-        largest_refused = max((record.size for _, record, _ in refused_downloads), default=0)
-        return disk.free - self._rules.settings.disk.floor_bytes - largest_refused
-
-    def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
-        """Yield the room that the other replicas leave under each `keep:` rule of node.yaml.
-
-        With `newest: 5` and three models in the inventory, the trash may have two more.
-        """
-        reason = "`keep:` leaves no room for it"
-        kinds_in_trash = {record.kind for record in self.records()}
-        for rule in self._rules.settings.keep:
-            if rule.kind not in kinds_in_trash:
-                continue
-            held = self._replicas_outside_trash(rule.kind)
-            if rule.newest is not None:
-                counted = [record for record in held if counts_toward_newest(record)]
-                room = rule.newest - len(counted)
-                yield SizeLimit(reason, max(0, room), partial(_files_of_kind, rule.kind))
-            if rule.bytes is not None:
-                room = rule.bytes - sum(record.size for record in held)
-                yield SizeLimit(reason, max(0, room), partial(_bytes_of_kind, rule.kind))
-            if rule.seconds is not None:
-                cutoff = wall - rule.seconds
-                yield AgeLimit(reason, partial(_was_published_by, rule.kind, cutoff))
-
-    def _replicas_outside_trash(self, kind: str) -> list[Record]:
-        """Return the other authors' versions of a kind in our inventory, except the recalled ones."""
-        return [
-            record
-            for record in self._context.inventory.versions()
-            if record.kind == kind and record not in self and record.origin != self._context.name
-        ]
-
-    def _limits_of_quotas(self) -> Iterator[Limit]:
-        """Yield the room left in each `quota:` account, for the saves of the authors that share it."""
-        authors: dict[tuple[Account, int], set[str]] = {}  # by account and its room
-        sample_by_author = {save.sample.origin: save.sample for save in self._saves}
-        for record in sample_by_author.values():
-            for account_and_room in self._context.transfer.quotas.room_by_account(record):
-                authors.setdefault(account_and_room, set()).add(record.origin)
-        for (_, room), origins in authors.items():
-            yield SizeLimit("`quota:` leaves no room for it", room, partial(_charge_of_authors, origins))
-
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
-
-
-def _spare_after_writers(disk: DiskUse) -> float:
-    """Return the free bytes beyond those left for local programs; negative if the trash has to shrink.
-
-    They get a fifth of the disk, or more if a writer, such as a commit, has requested that (`disk.wanted`).
-    """
-    reserved = max(disk.wanted, _FREE_SHARE * (disk.used + disk.free))
-    unoccupied = disk.free - disk.evictable  # `free` includes optional files that we have yet to delete.
-    return unoccupied - reserved
-
-
-# --- how each limit judges a save -------------------------------------------------------------------
-
-
-def _has_timed_out(wall: float, save: EndedSave) -> bool:
-    """Return whether a save ended a week ago, or the lifetime of one of its files has passed."""
-    week_ends_at = save.ended_at / 1000 + WEEK
-    return wall >= min(week_ends_at, save.expires_at)
-
-
-def _was_published_by(kind: str, cutoff: float, save: EndedSave) -> bool:
-    """Return whether a save has this kind, and was published by Unix second `cutoff`."""
-    return save.sample.kind == kind and save.saved_at / 1000 <= cutoff
-
-
-def _files_of_kind(kind: str, save: EndedSave) -> int:
-    if save.sample.kind != kind:
-        return _EXEMPT
-    return len(save.files)
-
-
-def _bytes_of_kind(kind: str, save: EndedSave) -> int:
-    if save.sample.kind != kind:
-        return _EXEMPT
-    return save.size
-
-
-def _charge_of_authors(origins: set[str], save: EndedSave) -> int:
-    if save.sample.origin not in origins:
-        return _EXEMPT
-    return sum(charge_of(record) for record in save.files)

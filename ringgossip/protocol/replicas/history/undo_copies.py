@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.markers import is_marker
-from ringgossip.content.order import position
+from ringgossip.content.order import is_older, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
@@ -244,7 +244,7 @@ class UndoCopies:
             return "it has expired"
         if record in findings.too_old:
             return "the time to undo its replacement has passed"
-        if self._guard.causes.has_newer_rollback_target(record):
+        if self._has_newer_rollback_target(record):
             return "other nodes have saved this name since"
         if record.kind in findings.kinds_beyond_keep or self._context.transfer.quotas.lacks_room(record):
             return "`keep:` or `quota:` leaves no room for it"
@@ -342,6 +342,21 @@ class UndoCopies:
 
     def _total_bytes(self) -> int:
         return sum(record.size for record in self.copies())
+
+    def _has_newer_rollback_target(self, record: Record) -> bool:
+        """Return whether an outranked version is needless for `rollback`: the runner-up is newer.
+
+        The winning version must be here too.
+
+        Two trainers promote the same bad model, so the next version with other content may be a third
+        trainer's of last month. That is no substitute for the good model that the bad one has replaced.
+        """
+        if not self._rules.is_outranked_for(self._rules.me, record):
+            return False
+        winner, *runners_up = self._rules.ranking.leading_versions(record)
+        if not runners_up:
+            return False
+        return is_older(record, runners_up[0]) and self._guard.causes.is_any_readable([winner])
 
     def _is_disk_short(self, growth: int, undo_bytes: int) -> bool:
         """Return whether undo copies must go so that the disk can take `growth` more bytes than measured.

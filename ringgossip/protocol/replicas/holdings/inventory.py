@@ -272,7 +272,7 @@ class Versions:
 
     def cancel_keeping(self, record: Record) -> None:
         """Undo `keep_when_superseded`."""
-        if self.is_kept_when_superseded(record):
+        if self.is_marked_to_keep(record):
             del self._future_predecessors[record.key]
 
     def rely_on(self, predecessor: Record, visible: Record) -> None:
@@ -297,8 +297,8 @@ class Versions:
         is_relied_on = self._relied_on.get(predecessor, 0) >= later.sequence
         return is_relied_on and not self.is_predecessor(later)
 
-    def is_kept_when_superseded(self, record: Record) -> bool:
-        """Return whether `keep_when_superseded` applies to a version."""
+    def is_marked_to_keep(self, record: Record) -> bool:
+        """Return whether `keep_when_superseded` has marked a version as a future predecessor."""
         return self._future_predecessors.get(record.key) == record
 
     def expect_predecessor(self, record: Record, is_expected: bool = True) -> None:
@@ -499,11 +499,14 @@ class Versions:
         return None
 
     def keeps_visible_as_predecessor(self, record: Record) -> bool:
-        """Return whether the visible version stays as a predecessor when this one supersedes it."""
+        """Return whether the visible version stays as a predecessor when this one supersedes it.
+
+        It stays if it was marked beforehand, or if `record` may lack some of its data.
+        """
         visible = self._visible.get(record.key)
         if visible is None or visible == record or visible.sequence > record.sequence:
             return False
-        return self.is_kept_when_superseded(visible) or descent(visible, record).may_lack_data
+        return self.is_marked_to_keep(visible) or descent(visible, record).may_lack_data
 
     def replaced_by(self, record: Record) -> list[Record]:
         """Return the versions whose space is freed when `record` arrives, for the accounting of quotas.
@@ -554,7 +557,7 @@ class Versions:
         """Put `record` in the place of `old_visible`, and note if it must become a predecessor in turn."""
         self._visible[record.key] = record
         self._remove_older(record)
-        if old_visible is not None and self.is_kept_when_superseded(old_visible):
+        if old_visible is not None and self.is_marked_to_keep(old_visible):
             del self._future_predecessors[record.key]
         if record in self._inventory.as_predecessors:
             self.keep_when_superseded(record)

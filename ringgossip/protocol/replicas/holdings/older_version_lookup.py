@@ -241,12 +241,20 @@ class OlderVersionLookup:
         visible = self._versions.visible(key)
         would_be_our_newest = visible is None or visible.sequence < record.sequence
         if record != newest and would_be_our_newest:
-            if key not in self._fetches and self._wants.our_verdict(newest):
-                out += self._transfer.want(newest, now)
-            downloading = self._transfer.under_way(key)
-            if downloading is not None and downloading.sequence > record.sequence:
+            out += self._start_newest_first(newest, now)
+            if self._is_downloading_later_version(record):
                 return out
         return out + self._download_instead(record, now)
+
+    def _start_newest_first(self, newest: Record, now: float) -> Out:
+        """Download the newest version if we want it, unless a fetch already has the artifact's download."""
+        if newest.key in self._fetches or not self._wants.our_verdict(newest):
+            return []
+        return self._transfer.want(newest, now)
+
+    def _is_downloading_later_version(self, record: Record) -> bool:
+        downloading = self._transfer.under_way(record.key)
+        return downloading is not None and downloading.sequence > record.sequence
 
     def _download_instead(self, record: Record, now: float) -> Out:
         """Give an artifact's one download to this version, for the next `_FETCH_LIFETIME` seconds."""

@@ -238,8 +238,8 @@ class OlderVersionRepair:
     def _failure_domains(self, record: Record) -> dict[object, None]:
         """Return the other failure domains that have a version's data. The author's copy is ignored.
 
-        A node's `place` is its failure domain: nodes that share a disk have the same one. The cluster's
-        object storage, `BUCKET`, is one too.
+        Nodes that share a disk have the same `failure_domain`, and count as one copy. The cluster's
+        object storage, `BUCKET`, is a failure domain too.
         """
         answers = self._answers.get(entry_of(record), _Answers())
         with_its_games = [*self._placement.peers_with_extract(record), *answers.covered_by]

@@ -8,16 +8,26 @@ rest on one of two facts:
   `holdings/required_copies.py` says how many must, and when one must be *lasting*: not ephemeral like a spot
   instance. The *bucket*, the cluster's optional object storage, can count as a copy too.
 
+Five enums take part. Suppose that `step-100.pth` exceeds `keep:`, with `copies: 2`, and one peer has pledged:
+
+| enum | answers | here |
+|---|---|---|
+| `Cause` | Why should our copy go? | `KEEP` |
+| `Claim` | Why do we hold it? | `NEWEST`, which `KEEP` overrides; at a pin, `guard.py` would have refused |
+| `Purpose` | Which rule counts the other copies? | `EVICTION`, which needs `copies` replicas |
+| `Shortfall` | What does that count lack? | `TOO_FEW` |
+| `Unmet` | Why does the copy stay, in words for the user? | `TOO_FEW`; without any pledge, `NO_HOLDER` |
+
 A *predecessor* is an old version of a database that stays for the rows (*games*) deleted since. The author of
 an *offloaded* version has deleted its own file, and relies on the cluster to keep it. A version is
 *outranked* if other authors' versions of the same name, such as `best.pth`, take precedence over it.
 """
 
+from collections.abc import Iterable
 from enum import Enum
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import descent
-from ringgossip.content.order import is_older
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Choice
@@ -80,7 +90,7 @@ class Causes:
         | `KEEP` | enough other disks have pledged the version, or its author has ended it |
         | `SURPLUS` | as for `KEEP`, and no user or rule here wants the copy (`is_held_for_others`) |
         | `NO_ROOM` | as for `SURPLUS`, but a retired author's version usually needs no pledges |
-        | either, if outranked | see `_unmet_for_outranked` |
+        | `SURPLUS` or `NO_ROOM` of an outranked version | stricter rules hold: see `_unmet_for_outranked` |
         | `SOURCE_DELETED` | the version is safe elsewhere: see `_unmet_for_deleted_source` |
         | `ROTATED` | we published the version; `folders/mirror/own_copies.py` checks the other conditions |
         | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
@@ -216,12 +226,15 @@ class Causes:
         The winner must be here. A full disk may keep it out, so the next version will do then. All `copies`
         are needed in either case: the other nodes that deliver this name have no use for the version either.
 
-        Two token nodes can outrank any npz, confirm its copies, and vanish. So an enrolled node also needs a
-        replica on another enrolled node, or in a trusted bucket. The author's copy is no replica: its user
-        may delete that file.
+        An *enrolled* node got its certificate from the cluster's administrator; a *token node* has joined
+        with a token, and is trusted less. Two token nodes can outrank any npz, confirm its copies, and
+        vanish. So an enrolled node also needs a replica on another enrolled node, or in a trusted bucket. The
+        author's copy is no replica: its user may delete that file.
         """
         record = removal.record
         is_disk_full = removal.cause is Cause.NO_ROOM
+        # A full disk usually counts by `Purpose.NO_ROOM`, for which one node that wants the data is enough.
+        # Such a node may drop an outranked version too, so use `EVICTION`: the same rule without that clause.
         purpose = Purpose.EVICTION if is_disk_full else Purpose.SURPLUS
         unmet = self._unmet_for_eviction(purpose, removal)
         if unmet is not None:
@@ -235,7 +248,7 @@ class Causes:
         replacements = self._rules.ranking.leading_versions(record)
         if not is_disk_full:
             replacements = replacements[:1]  # Only the winner will do.
-        if not any(self._choice.is_readable(replacement) for replacement in replacements):
+        if not self.is_any_readable(replacements):
             return Unmet.WINNER_MISSING
 
         # Its undo copies would go with it, and may be all that `rollback` has. `history/undo_copies.py`
@@ -244,20 +257,9 @@ class Causes:
             return Unmet.WANTED_HERE
         return None
 
-    def has_newer_rollback_target(self, record: Record) -> bool:
-        """Return whether an outranked version is needless for `rollback`: the runner-up is newer.
-
-        The winning version must be here too.
-
-        Two trainers promote the same bad model, so the next version with other content may be a third
-        trainer's of last month. That is no substitute for the good model that the bad one has replaced.
-        """
-        if not self._rules.is_outranked_for(self._rules.me, record):
-            return False
-        winner, *runners_up = self._rules.ranking.leading_versions(record)
-        if not runners_up:
-            return False
-        return is_older(record, runners_up[0]) and self._choice.is_readable(winner)
+    def is_any_readable(self, replacements: Iterable[Record]) -> bool:
+        """Return whether readers on this node can use one of the versions that have outranked another."""
+        return any(self._choice.is_readable(replacement) for replacement in replacements)
 
     # --- enough copies elsewhere --------------------------------------------------------------------
 
@@ -273,6 +275,9 @@ class Causes:
         A version that its author has withdrawn or let expire needs no other copy, unless it was offloaded.
         Any other needs the pledges for `purpose`. Also, ours must not be the last lasting copy outside the
         author's zone (a group of nodes that may fail together).
+
+        If several conditions fail, the first of these is returned: too few copies (`NO_HOLDER`, `TOO_FEW`),
+        `LAST_OUTSIDE`, `ONLY_EPHEMERAL`.
         """
         record = removal.record
         is_withdrawn_or_expired = self._endings.is_withdrawn_or_expired(record)
@@ -284,7 +289,7 @@ class Causes:
         staying = [holder.peer for holder in self._placement.staying_members(removal.holders)]
         if self._placement.is_last_copy_outside_zone(record, staying):
             return Unmet.LAST_OUTSIDE
-        return unmet
+        return unmet  # `ONLY_EPHEMERAL`, or None
 
     def _unmet_for_pledges(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the pledged copies and the bucket's are not enough for `purpose`; None if they are."""

@@ -179,7 +179,7 @@ class Guard:
         """Return whether only this very version, and no later one, can stand in for our copy."""
         if self._versions.visible(record.key) != record:
             return True  # It is an older version, which we keep beside the visible one.
-        if self._versions.is_kept_when_superseded(record):
+        if self._versions.is_marked_to_keep(record):
             return True  # It is about to become such a version.
         return record.life.offloaded or self._placement.is_irreplaceable(record)
 

@@ -13,9 +13,7 @@ excludes a version, a few nodes must go on holding it: its *keepers* (`eviction.
 Once a window overflows, this node announces that it has reached its limit. Until then it wants every version,
 and other holders may rely on it as on a node without `keep:`.
 
-A version's age runs from the earlier of its publication and the time this node first saw its record. The
-first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, which have no publication time,
-and for authors whose clock is ahead.
+`first_seen.py` says from when a version's age runs.
 
 An artifact's *visible* version is the newest complete one on this node. Its *current* version is the one to
 download: the catalog's newest or, if all its holders are gone, an older one. If none can be downloaded, the
@@ -36,11 +34,10 @@ from ringgossip.protocol.core import NEVER, LimitsReached, Out
 from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.replicas.holdings.claims import Claim
+from ringgossip.protocol.replicas.removal.first_seen import CLOCK_TOLERANCE, FirstSeenTimes
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
 
-_CLOCK_TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead, or ours may go back
-_NOT_STORED: Final = 0  # in place of a first-seen time; storing it deletes the row
 # A claim is a reason to hold a copy (`holdings/claims.py`). A copy counts against `keep:` only if it has one
 # of these. An old version that stays only for `rollback`, or until a peer has downloaded it, does not count.
 _COUNTED_CLAIMS: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
@@ -69,16 +66,15 @@ class KeepRules:
         self._versions = context.versions
         self._placement = context.placement
         self._wall_ms = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
-        # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
-        self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
-        self._persisted: dict[ArtifactKey, int] = {}  # the first-seen times that are on disk
+        self._first_seen = FirstSeenTimes(context)
         self._windows: dict[str, _Windows] = {}  # by kind
         self._window_settings: object = None  # the settings for which the windows were built
         self._to_insert = Worklist[bytes]()  # key hashes that new windows still lack
         self._needs_rescan = False  # We may have skipped a download that the complete windows allow.
         self._kinds_at_limit: dict[str, None] = {}  # the kinds whose windows have overflowed
         self._exceeding: dict[Record, None] = {}  # copies that have left their window since `take_exceeding`
-        self._overtaken = Worklist[Record]()  # versions that have left it while they waited for download
+        # Versions that have left the `expected` window while they waited for download.
+        self._downloads_beyond_limit = Worklist[Record]()
         # Caches the result of `_count_lacking`, which may have to scan many records.
         self._lacking_counts = Survey[dict[str, int]]()
         self._due = NEVER
@@ -86,11 +82,8 @@ class KeepRules:
     # --- age ----------------------------------------------------------------------------------------
 
     def restore(self, flags: flag_rows.FlagRows, held: Iterable[Record]) -> None:
-        """Restore the persisted first-seen times: one per artifact, for all its held versions."""
-        self._persisted = flag_rows.first_seen(flags)
-        for record in held:
-            if record.key in self._persisted:
-                self._first_seen.setdefault(record.key, {})[record.sequence] = self._persisted[record.key]
+        """Restore the persisted first-seen times."""
+        self._first_seen.restore(flags, held)
 
     def tick(self, now: float) -> None:
         """Read the clock and the settings, and bring the windows up to date with them."""
@@ -103,7 +96,7 @@ class KeepRules:
         if not keep_rules and not self._windows:
             return
         settings = (keep_rules, wanted_kinds(me), me.filters, self._rules.settings.deliver)
-        has_clock_gone_back = self._wall_ms < previous_time - _CLOCK_TOLERANCE
+        has_clock_gone_back = self._wall_ms < previous_time - CLOCK_TOLERANCE
         if settings != self._window_settings or has_clock_gone_back:
             self._window_settings = settings
             self._rebuild(now)
@@ -115,74 +108,22 @@ class KeepRules:
     def on_record_admitted(self, record: Record, now: float) -> None:
         """Handle another node's new record: note when we first saw it."""
         self.tick(now)
-        if self._has_plausible_time(record):
-            return
-        # Forget the versions that this one has superseded before we downloaded them.
-        held_sequence = self._versions.held_sequence(record.key)
-        known = self._first_seen.get(record.key, {})
-        first_seen = {sequence: time for sequence, time in known.items() if sequence <= held_sequence}
-        first_seen[record.sequence] = self._wall_ms
-        self._first_seen[record.key] = first_seen
-
-    def _has_plausible_time(self, record: Record) -> bool:
-        """Return whether a record has a publication time, and that time is not in the future."""
-        return 0 < record.life.published_at <= self._wall_ms + _CLOCK_TOLERANCE
+        self._first_seen.on_record_admitted(record, self._wall_ms)
 
     def on_record_archived(self, key: ArtifactKey) -> None:
-        """Forget the first-seen times of an ended artifact, whose record has moved from memory to disk."""
-        self._first_seen.pop(key, None)
+        """Handle an ended artifact whose record has moved from memory to disk."""
+        self._first_seen.on_record_archived(key)
 
     def on_copy_dropped(self, record: Record) -> Out:
-        """Forget when we first saw a version that we no longer hold, unless it is the catalog's newest.
-
-        The time on disk is cleared once we have no visible version of the artifact.
-        """
-        key = record.key
-        if self._catalog.get(key) != record:
-            self._first_seen.get(key, {}).pop(record.sequence, None)
-        if self._versions.visible(key) is not None:
-            return []
-        stored_time = self._persisted.pop(key, _NOT_STORED)
-        if stored_time == _NOT_STORED:
-            return []
-        return [flag_rows.store_first_seen(key, _NOT_STORED)]
-
-    def _birth_time(self, record: Record) -> int:
-        """Return the time from which a version ages, in Unix milliseconds.
-
-        A version with neither a plausible publication time nor a first-seen time is noted as first seen now.
-        """
-        published_at = record.life.published_at
-        first_seen = self._first_seen.get(record.key, {}).get(record.sequence)
-        if first_seen is None:
-            if self._has_plausible_time(record):
-                return published_at
-            first_seen = self._wall_ms
-            self._first_seen.setdefault(record.key, {})[record.sequence] = first_seen
-        if not published_at:
-            return first_seen
-        return min(published_at, first_seen)
+        """Handle a version that we no longer hold."""
+        return self._first_seen.on_copy_dropped(record)
 
     def _dated(self, record: Record) -> Dated:
-        return Dated.of(record, self._birth_time(record))
+        return Dated.of(record, self._first_seen.birth_time(record, self._wall_ms))
 
     def persist(self) -> Out:
-        """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
-        kinds = {rule.kind for rule in self._rules.settings.keep}
-        if not kinds:
-            return []
-        out: Out = []
-        for key in [*self._first_seen, *self._persisted]:
-            visible = self._versions.visible(key)
-            if visible is None:
-                continue
-            if visible.kind not in kinds or visible.origin == self._name:
-                continue
-            first_seen = self._first_seen.get(key, {}).get(visible.sequence, _NOT_STORED)
-            if first_seen != self._persisted.get(key, _NOT_STORED):
-                self._persisted[key] = first_seen
-                out.append(flag_rows.store_first_seen(key, first_seen))
-        return out
+        """Store the first-seen times that have changed."""
+        return self._first_seen.persist()
 
     # --- the windows ----------------------------------------------------------------------------------
 
@@ -275,7 +216,7 @@ class KeepRules:
                 # whether to download it.
                 self._rules.rescan_artifact(record, now)
             elif self._transfer.wanted(record.key) == record:
-                self._overtaken.add(record)
+                self._downloads_beyond_limit.add(record)
                 self._due = min(self._due, now)
         if kind not in self._kinds_at_limit and (windows.held.beyond or windows.expected.beyond):
             self._kinds_at_limit[kind] = None
@@ -287,7 +228,7 @@ class KeepRules:
             return []
         self._insert_next_batch(now)
         out = self._cancel_needless_downloads(now)
-        if self._to_insert or self._overtaken:
+        if self._to_insert or self._downloads_beyond_limit:
             self._due = now + self._timing.scan_pause
         else:
             self._due = NEVER
@@ -308,7 +249,7 @@ class KeepRules:
 
     def _cancel_needless_downloads(self, now: float) -> Out:
         out: Out = []
-        for record in self._overtaken.take(self._timing.scan_batch):
+        for record in self._downloads_beyond_limit.take(self._timing.scan_batch):
             if self._is_needless(record):
                 # Cancel it only if it still waits. A download that has reserved its disk space continues.
                 out += self._transfer.unwant(record.key, now, running=False)
@@ -363,8 +304,13 @@ class KeepRules:
                 return True
         return False
 
-    def skip_if_evictable(self, record: Record) -> bool:
-        """Skip a version that we lack, and return True, if `keep:` would evict it as soon as it arrived."""
+    def skip_or_postpone(self, record: Record) -> bool:
+        """Return whether to leave out the download of a version, for good or for now. There are three cases:
+
+        - `keep:` would evict it as soon as it arrived.
+        - It continues a growing file that was evicted, and is postponed until it fits (`growing_files.py`).
+        - The windows are not filled yet. This call then arranges for the version to be reconsidered.
+        """
         if not self._keep_rules_of(record.kind) or self._is_exempt(record.key):
             return False
         if self._growing.is_postponed(record):

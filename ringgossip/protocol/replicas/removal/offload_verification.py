@@ -8,7 +8,7 @@ Terms:
 
 - A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own.
 - A *lasting* node is one that is not marked as ephemeral, as a spot instance would be.
-- A node's `place` is its failure domain: nodes that share a disk have the same one.
+- Nodes that share a disk have the same `failure_domain`, and count as one copy.
 - An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
 - A *staying* member is alive, is not about to leave, and has another disk than ours.
 """
@@ -45,7 +45,8 @@ class Check:
     asked: dict[PeerId, float] = field(default_factory=dict)  # holder -> when we last asked it to verify
     overdue_at: dict[PeerId, float] = field(default_factory=dict)  # holder -> when it counts as silent
     answers: dict[PeerId, bool] = field(default_factory=dict)  # holder -> whether it verified and pledged
-    offered: dict[PeerId, None] = field(default_factory=dict)  # members that get no further offer for now
+    # The members that have had an offer in this round, and those that are not eligible for one.
+    skip_in_offers: dict[PeerId, None] = field(default_factory=dict)
     offer_at: float = 0.0  # when the next offer is due; 0 before the first
 
     def has_refused(self, peer: PeerId) -> bool:
@@ -164,15 +165,15 @@ class OffloadVerification:
     def _offer(self, check: Check, count: int) -> Out:
         """Offer the version to up to `count` more eligible members; start over once all have had an offer."""
         eligible = {node.peer: None for node in self.eligible_members(check.record.kind, check.record)}
-        # `Offering.offer` skips the peers in `check.offered`, and adds those to which it makes an offer.
+        # `Offering.offer` skips `check.skip_in_offers`, and adds the peers to which it makes an offer.
         ineligible = {peer: None for peer in self._membership.alive() if peer not in eligible}
-        check.offered = check.offered | ineligible
-        count_before = len(check.offered)
-        out = self._offering.offer(check.record, count, check.offered, insist=True, backup=False)
-        if len(check.offered) > count_before:
+        check.skip_in_offers = check.skip_in_offers | ineligible
+        count_before = len(check.skip_in_offers)
+        out = self._offering.offer(check.record, count, check.skip_in_offers, insist=True, backup=False)
+        if len(check.skip_in_offers) > count_before:
             return out
-        check.offered = ineligible  # No member was left, so start over.
-        return self._offering.offer(check.record, count, check.offered, insist=True, backup=False)
+        check.skip_in_offers = ineligible  # No member was left, so start over.
+        return self._offering.offer(check.record, count, check.skip_in_offers, insist=True, backup=False)
 
     def end(self, check: Check) -> None:
         """Stop listening for answers."""

@@ -92,7 +92,7 @@ class Rebalancing:
         holders = self._placement.other_holders(record)
         peers = []
         for member in self._placement.receivers(record):
-            has_reached_limit = record.kind in member.limits
+            has_reached_limit = record.kind in member.kinds_at_keep_limit
             if not has_reached_limit or not selects(member, record):
                 continue
             if not member.crowded and member.peer not in holders:

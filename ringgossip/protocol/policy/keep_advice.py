@@ -1,4 +1,7 @@
-"""How much room a disk has within the limits of `disk:`, and the `keep:` rule that suits it."""
+"""Suggest to the user a `keep:` rule that suits a disk.
+
+This is only advice. `eligibility.py` enforces the limits of `disk:`.
+"""
 
 from bisect import bisect_left
 from typing import Final
