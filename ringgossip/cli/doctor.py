@@ -87,7 +87,9 @@ class Finding:
 def finding_of(name: str, problem: Problem) -> Finding:
     """Return a problem as a finding. It fails if the peer is not healthy, or skips a shared file."""
     if problem.degrades or problem.code == "not_published":
-        return Finding(name, False, problem.text, problem.remedy or "see `ringgossip help problems`", problem)
+        return Finding(
+            name, False, problem.text, problem.remedy or "see `ringgossip help problem-codes`", problem
+        )
     return Finding(name, True, f"{problem.severity}: {problem.text}", problem.remedy, problem)
 
 
@@ -390,7 +392,7 @@ def check_members(status: Status, members: Members) -> list[Finding]:
     versions = Counter(str(member["software"]) or "an unknown version" for member in alive)
     report = ", ".join(f"{version} on {count}" for version, count in sorted(versions.items()))
     if len(versions) > 1:
-        report += ": they work together; see `ringgossip help upgrades`"
+        report += ": they work together; see `ringgossip help upgrade-or-downgrade`"
     return [well("members", text), well("versions", report)]
 
 
@@ -628,7 +630,7 @@ def probe_bucket(config: PeerConfig) -> list[Finding]:
     except NoKeys as error:
         return [unknown("bucket", f"{error}; or leave it to members that have keys")]
     except BucketError as error:
-        return [wrong("bucket", f"{settings.url}: {error}", "see `ringgossip help bucket`")]
+        return [wrong("bucket", f"{settings.url}: {error}", "see `ringgossip help back-up-to-a-bucket`")]
     return [well("bucket", f"{settings.url} can be listed; writing is not tried")]
 
 
@@ -764,7 +766,7 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
         if config is not None and not exists(config.data):
             text = f"none has run on {config.data} yet"
             return [*seeds, wrong("peer", text, "start it with `ringgossip peer` and your flags")]
-        return [*seeds, failed("peer", silence, "see `ringgossip help problems`")]
+        return [*seeds, failed("peer", silence, "see `ringgossip help problem-codes`")]
     return [
         *check_peer(status),
         *check_members(status, members),

@@ -41,7 +41,7 @@ def check_new_cluster(config: PeerConfig, file: Path | None, is_explicit: bool) 
     if existing is None:
         return (
             f"this is a new cluster: the earlier one of these folders was in {earlier[0]}, which is lost or "
-            "not mounted. Its machines do not follow: see `ringgossip help recovery`"
+            "not mounted. Its machines do not follow: see `ringgossip help back-up-keys-and-recover`"
         )
     text = f"these folders belong to the cluster in {existing}, and {config.data} has none"
     remedy = (
@@ -66,7 +66,8 @@ def check_replacement(config: PeerConfig) -> None:
         if is_copy and (file := next(_written_here(share), None)):
             raise UsageError(
                 f"{file} may be an old copy with a new file time, and would replace the cluster's newest "
-                "version: move such files out of the folder, and start again; see `ringgossip help recovery`"
+                "version: move such files out of the folder, and start again; "
+                "see `ringgossip help back-up-keys-and-recover`"
             )
 
 

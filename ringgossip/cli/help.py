@@ -14,7 +14,7 @@ import click
 
 from ringgossip._base.text import quoted
 from ringgossip.cli.app import COMMANDS, app
-from ringgossip.cli.manual_pages import ALIASES, PARTS, TOPIC_OF_FILE, TOPICS
+from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit
 from ringgossip.errors import UsageError
@@ -28,15 +28,16 @@ def help_command(topic: str | None, as_json: bool) -> None:
     """Show the manual's page about TOPIC, or list the topics."""
     if topic is None:
         rows = [
-            {"topic": name, "about": TOPICS[name].about, "part": part}
+            {"topic": name, "about": about, "part": part}
             for part in PARTS
-            for name in PARTS[part]
+            for name, about in PARTS[part].items()
         ]
+        # Only the JSON has the aliases: a script may look a released topic up in it.
         pages = {row["topic"]: row for row in rows}
         rows += [pages[name] | {"topic": alias, "alias_of": name} for alias, name in ALIASES.items()]
         emit({"topics": rows}, as_json, _list_of_topics)
         return
-    if topic in COMMANDS and topic not in TOPICS:
+    if topic in COMMANDS and topic not in ALIASES:
         # Accept `ringgossip help publish`, as git does.
         app.main([topic, "--help"], prog_name="ringgossip", standalone_mode=False)
         return
@@ -49,12 +50,14 @@ def help_command(topic: str | None, as_json: bool) -> None:
 
 def page(topic: str) -> str:
     """Return the Markdown of one page. For an unknown topic, raise `UsageError` with the closest match."""
-    topic = ALIASES.get(topic) or TOPIC_OF_FILE.get(f"{topic}.md", topic)
-    if topic not in TOPICS:
+    topic = ALIASES.get(topic, topic)
+    if topic not in PAGES:
         if mentions := _pages_with(topic):
             raise UsageError(f"there is no page about {topic!r}; it is mentioned in {', '.join(mentions)}")
-        close = difflib.get_close_matches(topic, [*TOPICS, *ALIASES, *COMMANDS], n=1, cutoff=0.5)
-        hint = f"did you mean {close[0]!r}?" if close else f"the topics are {', '.join(TOPICS)}"
+        close = difflib.get_close_matches(topic, [*PAGES, *ALIASES, *COMMANDS], n=1, cutoff=0.5)
+        hint = "`ringgossip help` lists them all"
+        if close:
+            hint = f"did you mean {ALIASES.get(close[0], close[0])!r}?"
         raise UsageError(f"there is no page about {topic!r}; {hint}")
     text = _source(topic)
     # Strip HTML comments: they are directives for the tests that run the examples.
@@ -62,29 +65,29 @@ def page(topic: str) -> str:
 
     def reference(link: re.Match[str]) -> str:
         """Replace a link to another page with the command that shows it."""
-        words, target = link[1], TOPIC_OF_FILE[link[2]]
+        words, target = link.groups()
         return words if target == topic else f"{words} (`ringgossip help {quoted(target)}`)"
 
-    return re.sub(r"\[([^]]+)\]\((?:\.\./)?(?:\w+/)?([\w-]+\.md)(?:#[\w-]+)?\)", reference, text)
+    return re.sub(r"\[([^]]+)\]\((?:\.\./)?(?:\w+/)?([\w-]+)\.md(?:#[\w-]+)?\)", reference, text)
 
 
 def _source(topic: str) -> str:
-    return (files("ringgossip") / "docs" / TOPICS[topic].path).read_text(encoding="utf-8")
+    return (files("ringgossip") / "docs" / PAGES[topic]).read_text(encoding="utf-8")
 
 
 def _pages_with(word: str) -> list[str]:
     """Return the three pages that use a word most often, unless it is nearly the name of one."""
-    if difflib.get_close_matches(word, [*TOPICS, *ALIASES, *COMMANDS], cutoff=0.8):
+    if difflib.get_close_matches(word, [*PAGES, *ALIASES, *COMMANDS], cutoff=0.8):
         return []
     pattern = re.compile(rf"\b{re.escape(word)}\b", re.IGNORECASE)
-    counts = Counter(topic for topic in TOPICS for _ in pattern.finditer(_source(topic)))
+    counts = Counter(topic for topic in PAGES for _ in pattern.finditer(_source(topic)))
     return [topic for topic, _ in counts.most_common(3)]
 
 
 def _list_of_topics() -> str:
-    width = max(map(len, TOPICS))
+    width = max(map(len, PAGES))
     parts = [
-        "\n".join([part, *(f"  {topic:{width}}  {page.about}" for topic, page in topics.items())])
+        "\n".join([part, *(f"  {topic:{width}}  {about}" for topic, about in topics.items())])
         for part, topics in PARTS.items()
     ]
     return "\n\n".join([*parts, "Read one with `ringgossip help TOPIC`."])

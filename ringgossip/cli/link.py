@@ -26,7 +26,9 @@ _CLOSE_TIMEOUT = 10.0  # seconds to wait for the peer to close its side after we
 def link_command(data: Path | None) -> None:
     """Connect standard input and output to the local peer. Remote peers run this through ssh."""
     if os.isatty(0) or os.isatty(1):
-        raise UsageError("`link` is for peers, which run it through ssh: see `ringgossip help networks`")
+        raise UsageError(
+            "`link` is for peers, which run it through ssh: see `ringgossip help connect-through-firewalls`"
+        )
     with local_client(data) as client:
         listening = Address.parse(client.status()["address"])
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listening.host, listening.host)

@@ -1,169 +1,125 @@
-"""The pages of the manual, by the topics of `ringgossip help`."""
+"""The pages of the manual. A page has one name: that of its file, its title and its topic in `help`."""
 
-from typing import NamedTuple
-
-
-class Page(NamedTuple):
-    path: str  # below docs/
-    about: str
-
-
-# Topics are released names. Give no new one a command's name: it would hide that command's options from
+# Part -> name -> what the page has. Give no page a command's name: it would hide that command's options from
 # `ringgossip help COMMAND`.
 PARTS = {
     "Guides": {
-        "starting": Page(
-            "guides/start-a-cluster.md",
-            "connect two machines, add settings and a second trainer, and plan your disks",
-        ),
-        "rsync": Page(
-            "guides/replace-rsync.md", "replace a loop of rsync, and see what happens in everyday situations"
-        ),
-        "facade": Page(
-            "guides/migrate-from-the-sync-daemon.md",
-            "the sync daemon of RingRift: its hosts file, API and variables",
-        ),
-        "copies": Page(
-            "guides/avoid-duplicate-files.md", "folders that rsync has filled: each game counts once"
-        ),
-        "mirrors": Page(
-            "guides/mirror-checkpoints.md", "the seven rules by which checkpoints arrive and are deleted"
-        ),
-        "commits": Page(
-            "guides/commit-each-save.md",
-            "add one line to your program, so that readers get exactly what it has saved",
-        ),
-        "several-machines": Page(
-            "guides/train-on-several-machines.md",
-            "run one job on several machines, and resume it after one is lost",
-        ),
-        "sharing": Page(
-            "guides/share-and-deliver-folders.md",
-            "choose what is sent and where it arrives, and run a command for each file",
-        ),
-        "databases": Page(
-            "guides/share-live-databases.md",
-            "share live databases and logs, and collect all games in one database",
-        ),
-        "pipelines": Page(
-            "guides/run-unchanged-programs.md",
-            "run KataGo, TensorBoard or a Trainer that fails over, all unchanged",
-        ),
-        "recipes": Page(
-            "guides/example-programs.md",
-            "complete programs for PyTorch, Lightning, Hugging Face, Ray and self-play",
-        ),
-        "retention": Page(
-            "guides/roll-back-and-free-space.md",
-            "roll back a bad model, expire old data, and free disk space",
-        ),
-        "capacity": Page(
-            "guides/outgrow-one-disk.md", "when the games outgrow one disk: trainers share the old ones"
-        ),
-        "operation": Page(
-            "guides/monitor-and-run-as-a-service.md",
-            "check and monitor a cluster, and run a peer as a service or in a container",
-        ),
-        "renting": Page(
-            "guides/use-rented-machines.md",
-            "add rented machines or Slurm jobs, and survive the loss of a spot instance",
-        ),
-        "volumes": Page(
-            "guides/use-network-volumes.md", "work on a rented network volume, and state its size"
-        ),
-        "members": Page(
-            "guides/add-and-remove-machines.md", "enroll a machine, remove one, or lock out a stolen one"
-        ),
-        "recovery": Page(
-            "guides/back-up-keys-and-recover.md", "back up the keys, replace the first machine, or start over"
-        ),
-        "bucket": Page(
-            "guides/back-up-to-a-bucket.md", "keep a copy in S3 or on a NAS, and give all machines back"
-        ),
-        "networks": Page(
-            "guides/connect-through-firewalls.md", "connect nodes through NAT, firewalls, HTTPS or ssh"
-        ),
-        "upgrades": Page("guides/upgrade-or-downgrade.md", "upgrade a cluster, or go back"),
-        "simulation": Page(
-            "guides/simulate-faults.md", "test a cluster against faults, write stories, and compare settings"
-        ),
+        "start-a-cluster": "install it, and connect two machines",
+        "try-it-on-one-machine": "let folders stand in for machines",
+        "change-settings": "write a node.yaml, and restart a peer",
+        "add-a-second-trainer": "let another machine publish checkpoints",
+        "replace-rsync": "the flags for your loop, and what differs",
+        "migrate-from-the-sync-daemon": "RingRift's hosts file, API and variables",
+        "avoid-duplicate-files": "keep the folders that rsync has filled",
+        "mirror-checkpoints": "what readers see, and how to correct a wrong guess",
+        "commit-each-save": "give readers exactly what your program has saved",
+        "train-on-several-machines": "resume a job after one of them is lost",
+        "share-and-deliver-folders": "choose the files, and run a command for each",
+        "share-live-databases": "follow databases and logs, and collect all games in one file",
+        "run-unchanged-programs": "KataGo, TensorBoard, or a Trainer that fails over",
+        "example-programs": "PyTorch, Lightning, Hugging Face, Ray and self-play",
+        "roll-back-and-free-space": "undo a bad model, and expire old data",
+        "outgrow-one-disk": "let trainers share the old games",
+        "monitor-and-run-as-a-service": "health, metrics, systemd and containers",
+        "use-rented-machines": "tokens, spot instances and Slurm jobs",
+        "use-network-volumes": "state their size, and follow databases there",
+        "add-and-remove-machines": "enroll, drain, retire and revoke",
+        "back-up-keys-and-recover": "replace the first machine, or start over",
+        "back-up-to-a-bucket": "use S3 or a NAS, and give all machines back",
+        "connect-through-firewalls": "NAT, VPNs, HTTPS and ssh",
+        "upgrade-or-downgrade": "install another release",
+        "simulate-faults": "run and write stories",
+        "run-experiments": "compare settings in the simulator, and add your own code",
     },
     "Reference": {
-        "guarantees": Page(
-            "reference/guarantees.md",
-            "what is kept, what is deleted and when, and what ringgossip cannot know",
-        ),
-        "history": Page(
-            "reference/version-history.md", "which earlier versions you can bring back, and for how long"
-        ),
-        "concepts": Page("reference/glossary.md", "the glossary, and which version of a file you get"),
-        "commands": Page("reference/commands.md", "every command, its exit codes and what --json prints"),
-        "configuration": Page(
-            "reference/configuration.md",
-            "every key of node.yaml, such as bandwidth limits; variables; reloading",
-        ),
-        "problems": Page("reference/problem-codes.md", "problem codes, log lines and the answers of explain"),
-        "python": Page(
-            "reference/python-api.md", "the client and the embedded peer: methods, events and errors"
-        ),
-        "kinds": Page(
-            "reference/file-kinds-and-metadata.md",
-            "what is checked in each kind; names, metadata and custom kinds",
-        ),
-        "rules": Page(
-            "reference/folder-rules.md",
-            "shared and delivered folders: checkpoint folders, sidecars and pointers",
-        ),
-        "sqlite": Page(
-            "reference/sqlite.md", "live and collected databases: locks, tight disks and deleted games"
-        ),
-        "many-files": Page(
-            "reference/many-files.md",
-            "folders with months of old files: how changes are found, and the limits",
-        ),
-        "lifetimes": Page("reference/expiry-eviction-and-drain.md", "expiry, offload, keep, stop and drain"),
-        "placement": Page(
-            "reference/placement-and-priorities.md",
-            "which node gets what: roles, copies, and traffic between regions",
-        ),
-        "security": Page("reference/security.md", "rights, quotas and the threat model"),
-        "storage": Page("reference/data-folder-and-bucket.md", "the data folder and the bucket"),
+        "guarantees": "what you can rely on, and what ringgossip cannot know",
+        "glossary": "the terms, and which version of a file you get",
+        "commands": "flags, exit codes and what --json prints",
+        "configuration": "every key of node.yaml, such as bandwidth limits; variables; reloading",
+        "problem-codes": "warnings, log lines and the answers of explain",
+        "python-api": "the client and the embedded peer",
+        "file-kinds-and-metadata": "what is checked, and how to add a kind",
+        "folder-rules": "when a file is published and delivered",
+        "mirror-rules": "how saves are inferred, sent and replaced",
+        "duplicate-rules": "what dedupe leaves out",
+        "sqlite": "locks, tight disks and deleted games",
+        "many-files": "how changes are found, and the limits",
+        "placement-and-priorities": "roles, copies, and traffic between regions",
+        "expiry-eviction-and-drain": "what is deleted, and when",
+        "version-history": "what you can bring back, and for how long",
+        "disk-space": "how much you need, and what takes it",
+        "data-folder-and-bucket": "what is stored there",
+        "security": "rights, quotas and the threat model",
+        "stories": "the simulator's keys, faults, promises and measures",
+        "releases": "their commits, and what needs action",
     },
     "Internals": {
-        "design": Page("internals/design.md", "protocol, wire and data formats, limits of scale"),
-        "measurements": Page(
-            "internals/measurements.md", "measured speed and cost, with command and hardware"
-        ),
-        "tested": Page("internals/what-is-tested.md", "what is tested end to end, and what is not"),
-        "contents": Page("contents.md", "this list of all pages"),
+        "design": "protocol, wire and data formats, limits of scale",
+        "simulator": "its models, and how they are validated",
+        "measurements": "speed and cost, with command and hardware",
+        "what-is-tested": "what runs end to end, and what does not",
+        "contents": "this list",
     },
 }
-TOPICS = {topic: page for topics in PARTS.values() for topic, page in topics.items()}
-TOPIC_OF_FILE = {page.path.rpartition("/")[2]: topic for topic, page in TOPICS.items()}
-# a released topic, or a word that users try -> the page that covers it
+# name -> path below docs/
+PAGES = {name: f"{part.lower()}/{name}.md" for part, names in PARTS.items() for name in names}
+PAGES["contents"] = "contents.md"
+
+# A released topic -> the page that it opens. Scripts and the messages of older peers still use these.
 ALIASES = {
-    "backup": "recovery",
-    "collecting": "databases",
-    "collector": "databases",
-    "delivering": "sharing",
-    "enrolling": "members",
-    "experiments": "simulation",
-    "faq": "operation",
-    "folders": "rules",
+    "backup": "back-up-keys-and-recover",
+    "bucket": "back-up-to-a-bucket",
+    "capacity": "outgrow-one-disk",
+    "collecting": "share-live-databases",
+    "collector": "share-live-databases",
+    "commits": "commit-each-save",
+    "concepts": "glossary",
+    "copies": "avoid-duplicate-files",
+    "databases": "share-live-databases",
+    "delivering": "share-and-deliver-folders",
+    "enrolling": "add-and-remove-machines",
+    "experiments": "run-experiments",
+    "facade": "migrate-from-the-sync-daemon",
+    "faq": "monitor-and-run-as-a-service",
+    "folders": "folder-rules",
+    "history": "version-history",
+    "kinds": "file-kinds-and-metadata",
     "lifecycle": "guarantees",
-    "migration": "facade",
-    "monitoring": "operation",
-    "publishing": "sharing",
-    "questions": "operation",
-    "revoking": "members",
-    "routes": "networks",
-    "selfplay": "recipes",
-    "services": "operation",
-    "sidecars": "rules",
-    "simulators": "simulation",
-    "space": "retention",
-    "spot": "renting",
-    "stories": "simulation",
-    "systemd": "operation",
-    "tables": "databases",
+    "lifetimes": "expiry-eviction-and-drain",
+    "members": "add-and-remove-machines",
+    "migration": "migrate-from-the-sync-daemon",
+    "mirrors": "mirror-checkpoints",
+    "monitoring": "monitor-and-run-as-a-service",
+    "networks": "connect-through-firewalls",
+    "operation": "monitor-and-run-as-a-service",
+    "pipelines": "run-unchanged-programs",
+    "placement": "placement-and-priorities",
+    "problems": "problem-codes",
+    "publishing": "share-and-deliver-folders",
+    "python": "python-api",
+    "questions": "monitor-and-run-as-a-service",
+    "recipes": "example-programs",
+    "recovery": "back-up-keys-and-recover",
+    "renting": "use-rented-machines",
+    "retention": "roll-back-and-free-space",
+    "revoking": "add-and-remove-machines",
+    "routes": "connect-through-firewalls",
+    "rsync": "replace-rsync",
+    "rules": "folder-rules",
+    "selfplay": "example-programs",
+    "services": "monitor-and-run-as-a-service",
+    "several-machines": "train-on-several-machines",
+    "sharing": "share-and-deliver-folders",
+    "sidecars": "folder-rules",
+    "simulation": "simulate-faults",
+    "simulators": "simulator",
+    "space": "roll-back-and-free-space",
+    "spot": "use-rented-machines",
+    "starting": "start-a-cluster",
+    "storage": "data-folder-and-bucket",
+    "systemd": "monitor-and-run-as-a-service",
+    "tables": "share-live-databases",
+    "tested": "what-is-tested",
+    "upgrades": "upgrade-or-downgrade",
+    "volumes": "use-network-volumes",
 }

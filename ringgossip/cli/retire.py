@@ -312,7 +312,10 @@ def _kept_text(result: dict[str, Any]) -> str:
         lost = result.get("not_kept")
         return f"{text}\nNot kept, being lost or refused: {names_text(lost, 50)}." if lost else text
     if any(one["artifact"].startswith("games/") for one in result["hidden"]):
-        return "\nA new collector gets no hidden games. To keep some, see `ringgossip help members`."
+        return (
+            "\nA new collector gets no hidden games. "
+            "To keep some, see `ringgossip help add-and-remove-machines`."
+        )
     return ""
 
 
@@ -389,5 +392,5 @@ def revoke_command(
     if generation == MAX_GENERATION and not name.startswith(TOKEN_NAMES):
         note(
             f"warning: this does not revoke the token with which {name} joined; "
-            "if that machine was stolen, see `ringgossip help members`"
+            "if that machine was stolen, see `ringgossip help add-and-remove-machines`"
         )

@@ -235,7 +235,8 @@ class _Invitation:
             return
         self._say(
             f"The cluster's authority, which admits machines, is on this one: {self._authority}\n"
-            f"Back it up, with {CREDENTIALS}/ and {JOIN_TOKEN} beside it: `ringgossip help recovery`."
+            f"Back it up, with {CREDENTIALS}/ and {JOIN_TOKEN} beside it: "
+            "`ringgossip help back-up-keys-and-recover`."
         )
 
     def _explain(self, token: Token, address: Address, is_guess: bool) -> None:

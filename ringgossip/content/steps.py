@@ -1,4 +1,4 @@
-"""Which folders several machines have saved, and which lack a machine: rule 7 of `mirror-checkpoints.md`.
+"""Which folders several machines have saved, and which lack a machine: rule 7 of `mirror-rules.md`.
 
 Each rank of a job saves to its own disk, so each author states only its own *share* of a checkpoint
 (`saves.py`). No author can name the other shares, but the catalog shows them:

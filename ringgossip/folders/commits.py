@@ -549,7 +549,7 @@ class Commits:
 
         Machines A and B each save half of every step. Suppose that A ended its half of `step-5/` as soon as
         its half of `step-6/` had arrived. If B then died before sending its own, neither step would be
-        complete (rule 7 of `mirror-checkpoints.md`). A file replaced within its own step does not wait.
+        complete (rule 7 of `mirror-rules.md`). A file replaced within its own step does not wait.
         """
         step = self.joint_step(record)
         if step is None or any(new.name.startswith(step.folder) for new in successors):

@@ -227,7 +227,8 @@ class BucketDriver:
         if settings is None or not (why := why or next(iter(view.faults), "")):
             return []
         remedy = (
-            "see `ringgossip help bucket`; the peer keeps retrying, and still replicates with its members"
+            "see `ringgossip help back-up-to-a-bucket`; "
+            "the peer keeps retrying, and still replicates with its members"
         )
         return [problem("bucket_failing", printable(f"the bucket {settings.url}: {why}"), remedy)]
 

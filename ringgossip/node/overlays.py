@@ -91,5 +91,5 @@ class OverlayWatch:
             return []
         names, size = names_text([one.name for one in stuck]), bytes_text(sum(one.size for one in stuck))
         text = f"{names} changed before another node had a copy, and this disk has no room for a snapshot"
-        remedy = f"free {size} and publish it again, or see `hold` in `ringgossip help databases`"
+        remedy = f"free {size} and publish it again, or see `hold` in `ringgossip help share-live-databases`"
         return [problem("source_overwritten", text, remedy)]

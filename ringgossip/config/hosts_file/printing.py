@@ -65,7 +65,7 @@ def _limits_of_games(node: NodeRules, keep: str) -> Iterable[str]:
     }
     if "deliver" in with_games:
         yield "# Before the games outgrow this disk, uncomment this on all trainers. Each then reads only the"
-        yield "# newest games and its share of the older ones: see `ringgossip help capacity`."
+        yield "# newest games and its share of the older ones: see `ringgossip help outgrow-one-disk`."
         yield f"# {keep}"
     if "share" in with_games:
         yield "# This permanently deletes all replicas of this host's games, 90 days after their publication:"

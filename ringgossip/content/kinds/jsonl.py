@@ -27,7 +27,7 @@ from ringgossip.errors import ArtifactRefused, OperationFailed
 SKIPPED_BYTES: Final = "skipped_bytes"  # the metadata key for what precedes the first game
 _COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
 _PARQUET: Final = b"PAR1"
-_AS_FILES: Final = "share it as the kind `files` (`ringgossip help recipes`)"
+_AS_FILES: Final = "share it as the kind `files` (`ringgossip help example-programs`)"
 # A first line that only opens a value, or that breaks off before an indented one.
 _SPREAD: Final = re.compile(rb"[\[{ ]+\r?\n|[^\n]*[\[{,] *\r?\n[ \t]")
 _START_BYTES: Final = 4096

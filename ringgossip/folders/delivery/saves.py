@@ -1,4 +1,4 @@
-"""Deliver the files of a save together: rule 4 of `mirror-checkpoints.md`.
+"""Deliver the files of a save together: rule 4 of `mirror-rules.md`.
 
 A trainer writes `model.pt` and `optimizer.pt` together, as one *save*, but they arrive one by one. A program
 would load the new model beside the old optimizer state without any error. So each version names other files

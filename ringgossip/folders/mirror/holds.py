@@ -1,4 +1,4 @@
-"""Keep the rest of an interrupted save on its machine: rule 3 of `mirror-checkpoints.md`.
+"""Keep the rest of an interrupted save on its machine: rule 3 of `mirror-rules.md`.
 
 A trainer writes `model.pt`, and is killed while it writes `optimizer.pt`. That file is truncated (`cut` in
 the code), fails its format check and is not sent. Sending `model.pt` alone would give readers new weights

@@ -1,4 +1,4 @@
-"""Decide how an author treats a checkpoint that several machines save: rule 7 of `mirror-checkpoints.md`.
+"""Decide how an author treats a checkpoint that several machines save: rule 7 of `mirror-rules.md`.
 
 Machine A writes `step-5/rank0.pt` to its disk, and machine B writes `step-5/rank1.pt` to its own. A job needs
 both to resume. Such a checkpoint folder is a *joint step*, and each machine's files in it are its *share*.

@@ -1,4 +1,4 @@
-"""Decide what happens to a file that was deleted from a mirrored folder: rule 5 of `mirror-checkpoints.md`.
+"""Decide what happens to a file that was deleted from a mirrored folder: rule 5 of `mirror-rules.md`.
 
 A trainer saves `step-6.pt` and deletes `step-5.pt`. That is a *rotation*, and `step-6.pt` is the *successor*.
 Once another node or the bucket has the successor, `step-5.pt` is *replaced*, and we *end* its name: we sign a

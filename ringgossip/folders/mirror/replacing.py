@@ -1,4 +1,4 @@
-"""Find the files that replace those deleted from a mirrored folder: rule 5 of `mirror-checkpoints.md`.
+"""Find the files that replace those deleted from a mirrored folder: rule 5 of `mirror-rules.md`.
 
 A trainer writes `step-5/rank0.pt` and `step-5/rank1.pt` together, as one *save*, and later deletes both. The
 other nodes must keep them until later files, their *successors*, take their place. There are two ways:

@@ -185,7 +185,7 @@ def _advice(step: Step, path_of: Callable[[Record], str]) -> str:
     where = "" if path_of(file) else f" in the mirrored folder of {file.origin}"
     return (
         f"if it is whole as it is, run `{command}`{where}; if a machine of its job is lost, see "
-        "`ringgossip help several-machines`"
+        "`ringgossip help train-on-several-machines`"
     )
 
 

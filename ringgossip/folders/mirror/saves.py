@@ -1,4 +1,4 @@
-"""Observe a mirrored folder, and group its changes into saves: rule 1 of `mirror-checkpoints.md`.
+"""Observe a mirrored folder, and group its changes into saves: rule 1 of `mirror-rules.md`.
 
 A trainer writes `model-5.pt` and `optimizer-5.pt`, and then trains on. Readers must get both files together,
 but the trainer does not say so. We infer it: a *save* is all changes between two *quiet* moments, in which

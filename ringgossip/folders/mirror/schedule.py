@@ -1,4 +1,4 @@
-"""Decide when a mirrored folder sends a checkpoint: rule 2 of `mirror-checkpoints.md`.
+"""Decide when a mirrored folder sends a checkpoint: rule 2 of `mirror-rules.md`.
 
 A trainer writes `model-5.pt` and then `optimizer-5.pt`. They are one *save*, and readers must get them
 together, but the trainer does not say when it has finished. There are two signs of that:

@@ -266,7 +266,8 @@ class Deliveries:
         )
         rest = sum(len(one.planner.notes) for one in self._all()) - _MAX_WARNINGS
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
-        return found + [problem("delivery_incomplete", text, "see `ringgossip help rules`") for text in texts]
+        remedy = "see `ringgossip help folder-rules`"
+        return found + [problem("delivery_incomplete", text, remedy) for text in texts]
 
     def _mirrored_path(self, record: Record) -> str:
         """Return the path of a file of ours, if only one folder can have it."""

@@ -103,7 +103,7 @@ def _rules_to_paste(kind: str, room: int, limited: Container[str]) -> str:
         return end
     return (
         f"put `{line}` into node.yaml here, so that the nodes with such a rule share the old ones "
-        f"(see `ringgossip help capacity`), or {end}"
+        f"(see `ringgossip help outgrow-one-disk`), or {end}"
     )
 
 

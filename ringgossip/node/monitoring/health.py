@@ -92,7 +92,7 @@ def problems_in(facts: Facts) -> Iterator[Problem]:
         yield problem("disk_limit", text, "free space, or change `disk:` in node.yaml")
     if facts.deferred is not None and (waited := facts.now - facts.deferred[1]) > window:
         text = f"no snapshot for {waited:.0f} s: {facts.deferred[0]}"
-        yield problem("snapshot_deferred", text, "see `ringgossip help databases`")
+        yield problem("snapshot_deferred", text, "see `ringgossip help share-live-databases`")
 
 
 def _not_arriving(facts: Facts, window: float) -> Iterator[Problem]:
@@ -120,7 +120,9 @@ def _alone(facts: Facts) -> Iterator[Problem]:
         text = f"alone: the seed {seed} and this peer refuse each other: {why}"
         remedy = "check our credentials, `seeds:` and this machine's clock"
         yield problem(
-            "seed_refused", text, f"{remedy}; if the seed lost its data, see `ringgossip help recovery`"
+            "seed_refused",
+            text,
+            f"{remedy}; if the seed lost its data, see `ringgossip help back-up-keys-and-recover`",
         )
         return
     if facts.seeds and facts.seeds_from_bucket:

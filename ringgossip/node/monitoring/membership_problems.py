@@ -37,7 +37,7 @@ def token_ends(token: str, end: int, wall: float) -> Problem:
     if wall > end:
         state = f"ended at {utc_text(end)}, and its nodes are cut off"
     extend = f"`ringgossip extend {quoted(token)} --expires 30d`"
-    remedy = f"run {extend} on the authority's machine, or see `ringgossip help recovery`"
+    remedy = f"run {extend} on the authority's machine, or see `ringgossip help back-up-keys-and-recover`"
     found = problem("token_ends", f"{token} {state}", remedy, about=token)
     return found._replace(severity=WARNING) if end - wall > TOKEN_WARNING else found
 

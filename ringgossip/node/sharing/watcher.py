@@ -434,7 +434,7 @@ class SharedFolder:
             await self.next_scan()
 
     def cut_names(self) -> dict[str, str]:
-        """Return the reasons for what rule 3 of `mirror-checkpoints.md` keeps here, and for empty folders."""
+        """Return the reasons for what rule 3 of `mirror-rules.md` keeps here, and for empty folders."""
         settling = self.settling
         empty = (name for name, why in self.scanner.left_out.items() if why == EMPTY_FOLDER)
         cut = (name for name, seen in settling.seen.items() if seen.is_cut or name in settling.unfinished)

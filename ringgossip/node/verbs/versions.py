@@ -237,7 +237,7 @@ class VersionVerbs:
         if not unread and self._query.may_be_outdated():
             unread = (
                 "this node has reached no member since its start, so others may have newer files; "
-                "after a restore, see `ringgossip help recovery` before you resume"
+                "after a restore, see `ringgossip help back-up-keys-and-recover` before you resume"
             )
         notes = own.copies_of_links({found.path: found.record for found in there})
         return [self._delivered(found, notes.get(found.path) or unread) for found in there]
