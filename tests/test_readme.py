@@ -35,8 +35,9 @@ from tests.helpers.manual import PLAYER, REPOSITORY, Block, blocks_of, table_row
 from tests.helpers.netns import Lan, missing, run
 from tests.helpers.waiting import until
 from tests.manual_machines import DATA, PAGES, Machines, make_games
+from tests.walk_guides import unprinted
 
-SIMULATING = ("simulate-faults.md",)  # pages whose examples run whole stories
+SIMULATING = ("simulate-faults.md", "run-experiments.md", "stories.md", "simulator.md")  # They run stories.
 MARKS = {"on", "file", "needs", "output", "checked by", "walk", "first", "sample"}
 
 
@@ -259,3 +260,18 @@ def test_output_comparison_ignores_only_spacing_and_extra_lines() -> None:
     assert missing_lines("a 1 MiB\nb gpu-2", "a  1 MiB\nnoise\nb gpu-2\n") == []
     assert missing_lines("a 1 MiB\nb gpu-2", "a 1 MiB\nb gpu-9\n") == [["b", "gpu-2"]]
     assert missing_lines("a\nb", "b\na\n") == [["b"]]
+
+
+@pytest.mark.parametrize(
+    ("sample", "printed", "fits"),
+    [
+        ("node-k3v7oxq2mdya  alive 0.13 s", "noise\nnode-abcdefghijkl alive 12.5 s", True),
+        ("token-kwatilng of cluster-f589", "token-uqj23w3a of cluster-abcd", True),
+        ("A alive\nB alive", "B alive\nA alive", True),
+        ("A alive", "A dead", False),
+        ("A alive", "", False),
+        ("step-1 ok\nstep-2 ok", "step-1 ok", False),
+    ],
+)
+def test_a_sample_may_differ_only_in_numbers_ids_and_order(sample: str, printed: str, fits: bool) -> None:
+    assert (unprinted(sample, printed) == []) == fits
