@@ -16,7 +16,7 @@ import yaml
 
 import ringgossip
 from ringgossip.cli.app import COMMANDS
-from ringgossip.cli.manual_pages import PARTS, TOPIC_OF_FILE, TOPICS
+from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, knobs, load_config
 from ringgossip.config.model import keys_of, leaves
@@ -45,30 +45,43 @@ def anchors(text: str) -> set[str]:
 def test_every_link_leads_to_a_page_and_its_heading() -> None:
     for name, text in TEXTS.items():
         folder = PATHS[name].parent
-        for path, anchor in re.findall(r"\]\(([^):#]+)#?([^):]*)\)", text):
+        for path, anchor in re.findall(r"\]\(([^):#]*)#?([^):]*)\)", text):
+            path = path or name
             assert (folder / path).is_file(), (name, path)
             assert not anchor or anchor in anchors((folder / path).read_text()), (name, path, anchor)
 
 
 def test_the_contents_and_help_list_every_page_in_the_same_parts_and_words() -> None:
-    row = r"^\| (?:\*\*(.+)\*\* )?\| \[([\w-]+)\]\((\S+)\) \| (.+) \|$"
-    assert re.findall(row, TEXTS["contents.md"], re.MULTILINE) == [
-        ("" if at else part, topic, *page)
-        for part, topics in PARTS.items()
-        for at, (topic, page) in enumerate(topics.items())
+    row = r"^\| \[([\w-]+)\]\((\S+)\) \| (.+) \|$"
+    sections = TEXTS["contents.md"].split("\n## ")[1:]
+    listed = [(section.split()[0], re.findall(row, section, re.MULTILINE)) for section in sections]
+    assert listed == [
+        (part, [(name, PAGES[name], about) for name, about in pages.items()]) for part, pages in PARTS.items()
     ]
-    assert set(TOPIC_OF_FILE) == set(TEXTS) - {"README.md"}
-    assert TOPICS.keys() & COMMANDS.keys() == {"members"}  # A topic hides `help COMMAND`.
+    assert {f"{name}.md" for name in PAGES} == set(TEXTS) - {"README.md"}
+    assert {*PAGES, *ALIASES} & COMMANDS.keys() == {"members"}  # A topic hides `help COMMAND`.
+    assert not PAGES.keys() & ALIASES.keys()
+
+
+def test_the_title_of_a_page_is_its_name() -> None:
+    assert [name for name in PAGES if anchors(TEXTS[f"{name}.md"].splitlines()[0]) != {name}] == []
+
+
+def test_the_page_of_releases_has_the_commits_that_the_gate_installs() -> None:
+    installed = re.findall(r"\b(0\.\d+\.0) ([0-9a-f]{7})\b", (REPOSITORY / ".ci/environments.sh").read_text())
+    listed = [(release, commit[:7]) for release, commit in table("releases.md", "release")[1:]]
+    assert sorted(listed) == sorted(installed)
 
 
 def test_there_are_at_most_a_dozen_terms() -> None:
     assert len(table("glossary.md", "term")[1:]) <= 12
 
 
-def test_only_the_page_on_upgrades_names_a_release() -> None:
+def test_only_the_pages_on_upgrades_name_a_release() -> None:
     prose = {name: re.sub(r"(?ms)^```.*?^```", "", text) for name, text in TEXTS.items()}
     assert [name for name, text in prose.items() if re.search(r"(?<![\d.])0\.\d+\.0(?!\.?\d)", text)] == [
-        "upgrade-or-downgrade.md"
+        "upgrade-or-downgrade.md",
+        "releases.md",
     ]
 
 
@@ -91,7 +104,8 @@ def test_the_python_page_names_every_error_that_a_caller_can_get() -> None:
 def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_registry() -> None:
     code = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "ringgossip").rglob("*.py")]
     text = "\n".join([*code, *TEXTS.values()])
-    assert set(re.findall(r"`ringgossip help ([a-z-]+)`", text)) <= {*TOPICS, *COMMANDS}
+    old_topics = {"upgrades", "renting", "bucket"}  # Three messages of protocol/ use these aliases.
+    assert set(re.findall(r"`ringgossip help ([a-z-]+)`", text)) <= {*PAGES, *COMMANDS, *old_topics}
     assert re.findall(r"pip install ['\"]?ringgossip.*", text) == []
 
 
@@ -150,7 +164,7 @@ def test_the_problems_page_explains_every_answer_of_explain() -> None:
 
 
 def test_the_stories_page_has_every_key_of_a_story() -> None:
-    words = set(re.findall(r"\w+", TEXTS["simulate-faults.md"]))
+    words = set(re.findall(r"\w+", TEXTS["stories.md"]))
     blocks = (StoryFile, PeerBlock, *STORY_BLOCKS.values(), *TASKS.values())
     tables = (*(block.model_fields for block in blocks), TASKS, FAULTS, ALWAYS, EVENTUALLY, SEEN)
     keys = {key for table in tables for key in table}

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.cli.manual_pages import ALIASES, PARTS, TOPICS
+from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
 
 Captured = pytest.CaptureFixture[str]
 
@@ -29,18 +29,28 @@ def test_json_lists_every_released_topic(capsys: Captured) -> None:
         "simulators stories upgrades collector concepts databases enrolling experiments facade history "
         "pipelines problems renting retention revoking routes rules security services sharing sidecars space "
         "spot starting storage tables backup faq lifetimes mirrors monitoring questions recovery sqlite "
-        "systemd"
+        "systemd rsync copies commits several-machines capacity volumes guarantees many-files tested contents"
     )
     assert main(["help", "--json"]) == 0
     assert set(released.split()) <= {row["topic"] for row in json.loads(capsys.readouterr().out)["topics"]}
 
 
-@pytest.mark.parametrize("topic", [*TOPICS, *ALIASES])
+@pytest.mark.parametrize("topic", [*PAGES, *ALIASES])
 def test_a_page_is_plain_text_in_a_pipe(topic: str, capsys: Captured) -> None:
     assert main(["help", topic]) == 0
     said = capsys.readouterr().out
     assert said.startswith("# ") and "<!--" not in said and "\x1b" not in said
     assert not re.search(r"\]\([\w./-]+\.md", said), "a link that nobody can follow here"
+
+
+def test_released_topic_that_is_also_a_command_opens_its_page(capsys: Captured) -> None:
+    assert main(["help", "members"]) == 0
+    assert capsys.readouterr().out.startswith("# Add and remove machines")
+
+
+def test_misspelt_released_topic_gets_the_name_of_its_page(capsys: Captured) -> None:
+    assert main(["help", "recovry"]) == 2
+    assert "'back-up-keys-and-recover'" in capsys.readouterr().err
 
 
 def test_unknown_topic_gets_a_suggestion(capsys: Captured) -> None:
@@ -79,4 +89,4 @@ def test_terminal_gets_rendered_markdown() -> None:
     finally:
         os.close(ours)
         assert process.wait(timeout=30) == 0
-    assert b"\x1b[" in shown and b"# Upgrade" not in shown and b"Upgrade a cluster" in shown
+    assert b"\x1b[" in shown and b"# Upgrade" not in shown and b"Upgrade or downgrade" in shown

@@ -42,7 +42,7 @@ def test_unclear_data_key_is_not_guessed(text):
 
 def test_help_names_the_pages_that_mention_a_word(capsys):
     assert main(["help", "polkit"]) == 2
-    assert "operation" in capsys.readouterr().err
+    assert "monitor-and-run-as-a-service" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -220,7 +220,7 @@ def test_other_folders_may_have_a_cluster_of_their_own(started, capsys):
 def test_start_warns_if_the_data_folder_of_its_cluster_is_lost(started, capsys):
     shutil.rmtree("small")
     assert main(START) == 0
-    assert "help recovery" in capsys.readouterr().err
+    assert "help back-up-keys-and-recover" in capsys.readouterr().err
 
 
 # --- the data folder's disk -----------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Settings give the folders that they gave with each release, or `upgrade-or-downgrade.md` says why not."""
+"""Settings give the folders that they gave with each release, or `releases.md` says why not."""
 
 import json
 import shutil
@@ -44,10 +44,10 @@ def test_each_difference_from_a_release_is_a_listed_correction(version: str) -> 
 
 
 @pytest.mark.parametrize("version", CORRECTIONS)
-def test_each_correction_has_its_row_in_the_upgrade_guide(version: str) -> None:
-    guide = (HERE.parents[1] / "ringgossip/docs/guides/upgrade-or-downgrade.md").read_text()
-    above, _, below = guide.partition(f"**From {version}")
-    to_read = above + below.partition("**From")[0]
+def test_each_correction_has_its_row_on_the_page_of_releases(version: str) -> None:
+    guide = (HERE.parents[1] / "ringgossip/docs/reference/releases.md").read_text()
+    above, _, below = guide.partition(f"### From {version}")
+    to_read = above + below.partition("### From")[0]
     assert below and [row for row in CORRECTIONS[version] if f"\n| {row}" not in to_read] == []
 
 

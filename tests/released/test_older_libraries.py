@@ -98,7 +98,7 @@ def test_every_event_arrives_once_with_its_fields(
             return await trio.to_thread.run_sync(run, python, sandbox.root, "events", "a")
 
     seen = trio.run(serve)
-    lost = {"undo_to": 0} if version == "0.8.0" else {}  # See `upgrade-or-downgrade.md`.
+    lost = {"undo_to": 0} if version == "0.8.0" else {}  # See `releases.md`.
     assert {event["event"]: event for event in seen["heard"]} == {
         name: {"event": name} | {field: lost.get(field, f"the {field}") for field in known}
         for name, known in seen["known"].items()

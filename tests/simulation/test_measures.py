@@ -216,7 +216,7 @@ def test_save_that_arrives_in_parts_is_one_wrong_grouping(
 
 
 def test_every_measure_was_computed_here_and_is_in_the_manual() -> None:
-    manual = Path(ringgossip.__file__).parent / "docs/guides/simulate-faults.md"
+    manual = Path(ringgossip.__file__).parent / "docs/reference/stories.md"
     assert set(MEASURES) - set(re.findall(r"`(\w+)`", manual.read_text(encoding="utf-8"))) == set()
     if len(SEEN) > 12:  # otherwise only part of this file was run
         assert set(MEASURES) - set(SEEN) == set()

@@ -1,4 +1,4 @@
-# Where this version differs from a release on purpose: the row of docs/guides/upgrade-or-downgrade.md that says so, by the
+# Where this version differs from a release on purpose: the row of docs/reference/releases.md that says so, by the
 # start of its first cell, and the setups that show it.
 
 0.6.0:
