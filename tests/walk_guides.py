@@ -48,11 +48,10 @@ OWN_CLUSTER = (
     "start-a-cluster.md",
     "replace-rsync.md",
     "train-on-several-machines.md",
-    "migrate-from-the-sync-daemon.md",
 )
 RETRIES = 12  # of a check that follows a `sleep`, five seconds apart
-# Random names, and any word with a digit.
-VARYING = re.compile(r"(?<=-)[a-z2-7]{12}\b|(?<=token-)\w+|(?<=cluster-)\w+|\w*\d[\w.]*")
+# Random names, the count of a drain, and any word with a digit.
+VARYING = re.compile(r"(?<=-)[a-z2-7]{12}\b|(?<=token-)\w+|(?<=cluster-)\w+|\d+ artifacts? w\w+|\w*\d[\w.]*")
 USER = 4242
 ENTER = f"""
 hostname "$0" && mount --bind "$WALK/$0/home" /home && mount --bind "$WALK/$0/srv" /srv &&
