@@ -104,8 +104,7 @@ def test_the_python_page_names_every_error_that_a_caller_can_get() -> None:
 def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_registry() -> None:
     code = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "ringgossip").rglob("*.py")]
     text = "\n".join([*code, *TEXTS.values()])
-    old_topics = {"upgrades", "renting", "bucket"}  # Three messages of protocol/ use these aliases.
-    assert set(re.findall(r"`ringgossip help ([a-z-]+)`", text)) <= {*PAGES, *COMMANDS, *old_topics}
+    assert set(re.findall(r"`ringgossip help ([a-z-]+)`", text)) <= {*PAGES, *COMMANDS}
     assert re.findall(r"pip install ['\"]?ringgossip.*", text) == []
 
 

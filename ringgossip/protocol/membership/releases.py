@@ -39,5 +39,5 @@ def too_old(name: str, host: str, software: str) -> Problem:
     return problem(
         "peer_too_old",
         f"{node} is refused: it runs {software}, and this peer needs {OLDEST_TEXT} or later",
-        "stop it, upgrade ringgossip there, and start it as before (`ringgossip help upgrades`)",
+        "stop it, upgrade ringgossip there, and start it as before (`ringgossip help upgrade-or-downgrade`)",
     )

@@ -54,7 +54,8 @@ class TokenAdmission:
                 "token_filling",
                 f"{token} has admitted {joined_by(token):,} machines, and admits only one a minute "
                 f"beyond {self._at_once:,}",
-                "make a new one with `ringgossip token`, and hand it out: see `ringgossip help renting`",
+                "make a new one with `ringgossip token`, and hand it out: "
+                "see `ringgossip help use-rented-machines`",
                 about=token,
             )
             for token in self._catalog.tokens()

@@ -187,7 +187,8 @@ def _refuse_dangling_pointer(m: Machines, target: Record) -> None:
     raise OperationFailed(
         f"cannot roll {target.kind} {target.name} back to version {target.sequence}: "
         f"it points to {pointee.name}, which {state}, so no node would deliver it; first {remedy}, "
-        "or publish a copy under that name, such as one from the bucket (`ringgossip help bucket`)"
+        "or publish a copy under that name, such as one from the bucket "
+        "(`ringgossip help back-up-to-a-bucket`)"
     )
 
 
