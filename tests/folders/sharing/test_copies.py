@@ -112,7 +112,7 @@ class Cluster:
         (newest,) = listed
         return self.surviving.get(newest.key, newest)
 
-    def in_bucket(self, record):
+    def bucket_evidence(self, record):
         return record in self.uploaded
 
     def members(self):

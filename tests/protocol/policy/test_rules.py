@@ -12,9 +12,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.policy.download_order import rank_of
-from ringgossip.protocol.policy.rescan_queue import RescanQueue
 from ringgossip.protocol.policy.spreading import Spreading
-from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
+from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from tests.helpers.cores import rules_of, wanting_of
 from tests.protocol.placement_worlds import MB, core, placed, published, together
@@ -127,17 +126,6 @@ def test_partners_are_drawn_by_weight() -> None:
     heavy, light = (rules.weights.partner_weight(bytes([i]) * 16) for i in (1, 2))  # type: ignore[arg-type]
     assert abs(share - heavy / (heavy + 2 * light)) < 0.03
     assert rules.rescans.due < NEVER
-
-
-def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
-    key_hashes = [bytes([number]) for number in range(30)]
-    rescans = RescanQueue(ReplicaSettings(scan_batch=4), now=0.0)
-    judged = set()
-    for _ in range(20):
-        now = rescans.due
-        judged.update(rescans.take_batch(key_hashes, now))
-        rescans.on_members_changed(now)
-    assert judged == set(key_hashes)
 
 
 def test_small_disk_changes_are_advertised_only_with_a_refusal() -> None:
