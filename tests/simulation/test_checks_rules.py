@@ -59,7 +59,7 @@ def test_ignored_receive_setting_is_detected(monkeypatch: Patch) -> None:
 
 def test_disk_resuming_too_early_is_detected(monkeypatch: Patch) -> None:
     stops = eligibility.disk_stops
-    monkeypatch.setattr(rules, "disk_stops", lambda stopped, disk, settings: stops(False, disk, settings))
+    monkeypatch.setattr(rules, "disk_stops", lambda stopped, disk, rules: stops(False, disk, rules))
     assert failure("disk") == "S4"
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.protocol.download.pull import ALL
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.simulation import read_story, run_story
 from tests.helpers.release_cases import at_release
 
