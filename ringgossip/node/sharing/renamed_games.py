@@ -282,17 +282,21 @@ class RenamedGames:
     # --- candidates -------------------------------------------------------------------------------
 
     async def _try_same_file(self, search: _Search, loss: Loss) -> None:
-        before = loss.record
         for name in self._names_of(loss.inode):
             after = self._untried(search, name)
-            if after is None or name == before.name:
-                continue
-            if not may_be_same_file(before, after, modified_ns=self._modified_ns(name)):
-                continue
-            # After `mv games.1 games.2`, the version of `games.2` is at first that of the replaced file.
-            inode_of = partial(self._engine.store.source_inode, after)
-            if after.root == before.root or await self._thread.call(inode_of) == loss.inode:
-                await self._try(search, before, after, is_same_file=True)
+            if after is not None and await self._is_same_file(loss, after):
+                await self._try(search, loss.record, after, is_same_file=True)
+
+    async def _is_same_file(self, loss: Loss, after: Record) -> bool:
+        """Return whether `after` was read from the lost file, under another name."""
+        before = loss.record
+        if after.name == before.name or after.name not in self._names_of(loss.inode):
+            return False
+        if not may_be_same_file(before, after, modified_ns=self._modified_ns(after.name)):
+            return False
+        # After `mv games.1 games.2`, the version of `games.2` is at first that of the replaced file.
+        inode_of = partial(self._engine.store.source_inode, after)
+        return after.root == before.root or await self._thread.call(inode_of) == loss.inode
 
     async def _try_copies(self, search: _Search, loss: Loss) -> None:
         before = loss.record
@@ -309,7 +313,9 @@ class RenamedGames:
             )
         for name in names:
             if (after := self._untried(search, name)) is not None:
-                await self._try(search, before, after, is_same_file=False)
+                # The renamed file itself may have been published only after `_try_same_file`.
+                is_same_file = await self._is_same_file(loss, after)
+                await self._try(search, before, after, is_same_file=is_same_file)
 
     def _untried(self, search: _Search, name: str) -> Record | None:
         record = self.current(name)

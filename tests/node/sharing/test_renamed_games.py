@@ -58,6 +58,16 @@ def test_moved_run_counts_once_and_only_the_same_files_withdraw(tmp_path, move, 
 
 
 @on(**PAIR)
+async def test_renamed_file_that_is_published_between_two_passes_is_no_copy(start, a, b):
+    old = play(a, "old.db", "won")
+    await trio.sleep(SETTLED)
+    with mock.patch.object(RenamedGames, "_try_same_file"):  # This pass comes just too early to find it.
+        old.rename(old.with_name("new.db"))
+        await trio.sleep(SETTLED)
+    assert listed(b) == ["a/new.db"]
+
+
+@on(**PAIR)
 async def test_equal_file_that_has_long_been_published_stands_for_nothing(start, a, b):
     results = [play(a, f"{job}.jsonl", "won") for job in range(3)]
     await trio.sleep(SETTLED)
