@@ -45,7 +45,8 @@ settings.register_profile("random", settings.get_profile("ringgossip"), derandom
 
 # These folders test whole clusters, so their tests are `slow` without a mark of their own.
 _SLOW_FOLDERS = ("cluster", "search")
-_LONGEST_FOLDERS = ("cluster", "search", "stories")
+# The tests in these folders spend most of their time waiting for other processes.
+_WAITING_FOLDERS = ("bucket", "cluster", "embedded", "released")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -76,22 +77,46 @@ def pytest_collection_modifyitems(
 ) -> Generator[None, None, None]:
     """Add the marks that follow from a test's folder and from the system, before `-m` selects by them.
 
-    Under pytest-xdist, run long files first so that the workers finish together.
+    Under pytest-xdist, also order the files.
     """
     is_linux = hasattr(os, "posix_fadvise")  # `tests/portable` removes it, to emulate another system.
     for item in items:
         if _is_under(item, _SLOW_FOLDERS) or item.get_closest_marker("release"):
             item.add_marker(pytest.mark.slow)
+        if _needs_s3_server(item):  # Each worker would wait a quarter of a minute for its own.
+            item.add_marker(pytest.mark.slow)
         if not is_linux and item.get_closest_marker("linux"):
             item.add_marker(pytest.mark.skip(reason="only Linux can do this"))
     yield
     if hasattr(config, "workerinput"):
-        slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
-        items.sort(key=lambda item: (not _is_under(item, _LONGEST_FOLDERS), -slow[item.path]))
+        _order_for_workers(items)
+
+
+def _needs_s3_server(item: pytest.Item) -> bool:
+    if not _is_under(item, ("bucket",)):
+        return False
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    return "server" in item.fixturenames or parameters.get("backend") == "s3"
+
+
+def _order_for_workers(items: list[pytest.Item]) -> None:
+    """Alternate between files that wait and files that compute, so that the cores stay busy.
+
+    In both groups, those with the most slow tests go first, so that the workers finish together.
+    """
+    slow_tests = Counter(item.path for item in items if item.get_closest_marker("slow"))
+    files = {item.path: item for item in items}
+    waiting = {path for path, item in files.items() if _is_under(item, _WAITING_FOLDERS)}
+    positions = {}
+    # Far fewer files wait, so one follows every two others.
+    for group, step in (waiting, 2), (files.keys() - waiting, 1):
+        longest_first = sorted(group, key=lambda path: (-slow_tests[path], path))
+        positions |= {path: step * number for number, path in enumerate(longest_first)}
+    items.sort(key=lambda item: (positions[item.path], item.path))
 
 
 def _is_under(item: pytest.Item, folders: tuple[str, ...]) -> bool:
-    return any(item.path.is_relative_to(_TESTS / folder) for folder in folders)
+    return str(item.path).startswith(tuple(f"{_TESTS}/{folder}/" for folder in folders))
 
 
 def pytest_collection_finish() -> None:
