@@ -64,7 +64,7 @@ def test_drain_that_ignores_earlier_epochs_is_caught(monkeypatch: pytest.MonkeyP
           - drain: {peers: b, at: 85}
     """
     assert play(story).held("c") == ["a/file@1", "a/file@2"]
-    monkeypatch.setattr(DrainCoverage, "is_covered", lambda self, item: not item.is_exact)
+    monkeypatch.setattr(DrainCoverage, "must_secure", lambda self, item: not item.is_exact)
     with pytest.raises(AssertionError, match=r"drain .*only copy"):
         play(story)
 

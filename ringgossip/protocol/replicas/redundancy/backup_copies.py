@@ -223,6 +223,7 @@ class BackupCopies:
     def _make_room(self, needed: int, now: float) -> Out:
         """Propose removals of backup copies until `needed` more bytes would fit within the disk's limits.
 
+        A model needs 5 GB, and 2 GB are left below the limit. So backup copies of at least 3 GB should go.
         Copies that are in the way but have too few other holders are noted for `problems`.
 
         Files that the store keeps only to build the next version cheaply are treated as free space, because
@@ -242,7 +243,8 @@ class BackupCopies:
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
             if self._eviction.lacks_holders(removal, now):
-                if self._demand.is_backup_copy(record) and not self._rules.fits(record.kind, still_needed):
+                blocks_own_work = not self._rules.fits(record.kind, still_needed)
+                if blocks_own_work and self._demand.is_backup_copy(record):
                     self._stuck.append(record)
                 continue
             requests = self._eviction.release(removal, now)

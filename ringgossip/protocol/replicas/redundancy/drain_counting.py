@@ -75,7 +75,7 @@ class DrainCounting:
         was_in_window = item in run.window
         self._coverage.clear_open_work(run, item)
         self._coverage.update_exactness(item)
-        if not self._coverage.is_covered(item):
+        if not self._coverage.must_secure(item):
             return
         confirmed = self._recount_confirmed(run, item)
         if not self._are_enough(run, item, confirmed):

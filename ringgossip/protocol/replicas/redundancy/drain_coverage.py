@@ -5,7 +5,11 @@ gets a `DrainItem`. Versions that have ended, or need no copies, are exempt.
 
 Every stop of the peer runs a drain too, but has only seconds. So if very many versions have enough announced
 copies, a stop covers a sample of them. It covers the rest only if the holders fail to pledge that sample,
-that is, to confirm that they have it and are not leaving.
+that is, to confirm that they have it and are not leaving. A stop is brief by default
+(`DrainRun.is_brief`): one copy on any other node is then enough.
+
+The next version of an ordinary model simply replaces it. But an old version of a database, a log or an
+offloaded file may have data that no later one has, so it may need copies too (`is_replicated_when_old`).
 """
 
 from collections.abc import Hashable, Iterable
@@ -74,6 +78,7 @@ class DrainCoverage:
     def cover(self, run: DrainRun, key: ArtifactKey, now: float) -> None:
         """Replace the items of an artifact by the versions that we hold now."""
         old_items = run.items.get(key.hash, [])
+        # These stand for other authors' versions, of which a shared folder here has an unpublished copy.
         originals = [item for item in old_items if item.is_original]
         unmatched = {item.record: item for item in old_items if not item.is_original}
         items = []
@@ -152,7 +157,7 @@ class DrainCoverage:
             return True  # Its name ended, and was published again.
         return self.target_copies(record) == 0
 
-    def is_covered(self, item: DrainItem) -> bool:
+    def must_secure(self, item: DrainItem) -> bool:
         """Return whether the drain still has to secure an item.
 
         It need not if the version is exempt, or is gone from here with no later one to stand in. Nor if it is
