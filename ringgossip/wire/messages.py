@@ -488,7 +488,8 @@ class PledgeWanted(Message):
     `records` is empty, or has the sender's own version for each entry. The receiver may then also pledge any
     version that continues it, such as one whose record the sender has yet to get.
 
-    With `within_keep`, the receiver refuses a version that exceeds its own `keep:`.
+    With `within_keep`, the receiver refuses a version that exceeds its own `keep:`. It needs the ability
+    `declines`.
     """
 
     entries: Entries

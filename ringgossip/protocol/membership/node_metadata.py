@@ -51,6 +51,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
 # awaits           Takes reports of absent holders (see `replicas/holdings/absent_holders.py`).
 # history          Answers queries about its trash (see `replicas/history/trash_queries.py`).
+# declines         Refuses a pledge that is requested `within_keep`, if the version exceeds its `keep:`.
 # nearest          Has found several addresses by itself, so their order is no choice (`net/nearness.py`).
 # leaf             Uses relays, but does not act as one.
 # symlinks         Delivers an author's symlink to a folder as one (`content/named_paths.py`).
@@ -73,6 +74,7 @@ EMPTY = "empty"
 FORMATS = "formats"
 AWAITS = "awaits"
 HISTORY = "history"
+DECLINES = "declines"
 SYMLINKS = "symlinks"
 LEAF = "leaf"
 NEAREST = "nearest"
@@ -109,6 +111,7 @@ def our_abilities(
         FORMATS,
         AWAITS,
         HISTORY,
+        DECLINES,
         SYMLINKS,
         JOINED if joined else _ENROLLED,
         f"{_STREAMS}{streams}",

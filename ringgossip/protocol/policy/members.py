@@ -14,6 +14,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     CROWDED,
+    DECLINES,
     JOINED,
     LEAVING,
     LIMITS,
@@ -186,6 +187,11 @@ class Members:
         """Return whether a member decodes chunks whose bytes were regrouped so that they compress better."""
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
+
+    def declines_beyond_keep(self, peer: PeerId) -> bool:
+        """Return whether a member heeds `PledgeWanted.within_keep`."""
+        member = self._member(peer)
+        return member is not None and DECLINES in member.facts.abilities
 
     def is_expected_to_stay(self, peer: PeerId) -> bool:
         """Return whether a member is neither ephemeral nor leaving."""

@@ -129,6 +129,7 @@ class Rules:
         self.rate_limit_of = members.rate_limit_of
         self.compresses = members.compresses
         self.accepts_planes = members.accepts_planes
+        self.declines_beyond_keep = members.declines_beyond_keep
         self.is_expected_to_stay = members.is_expected_to_stay
         self.rescan = self.rescans.request
         self.rescan_artifact = self.rescans.add

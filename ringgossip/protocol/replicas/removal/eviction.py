@@ -313,13 +313,16 @@ class Eviction:
         if KINDS[record.kind].has_games or entry_of(record) in self._pending:
             return []
         holders = self._placement.stand_ins(record, self._guard.needs_exact_version(record))
-        replicas = (peer for peer in holders if peer != record.signer)
+        before_us = self._ranked_before_us(record, holders)
+        # A peer of 0.10.0 would pledge whatever its limit, and so be left with every old version.
+        willing = (peer for peer in holders if peer in before_us or self._rules.declines_beyond_keep(peer))
+        replicas = (peer for peer in willing if peer != record.signer)
         linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
         if self._obstacle_if_pledged(removal, linked, now):
             return []
         if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
             return []
-        after_us = frozenset(linked).difference(self._ranked_before_us(record, holders))
+        after_us = frozenset(linked).difference(before_us)
         self._pending[entry_of(record)] = _Pending(removal, now + _TIMEOUT, asked={}, after_us=after_us)
         return self._request_pledges(removal, linked, now)
 
