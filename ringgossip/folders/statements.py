@@ -65,25 +65,19 @@ class SaveStatements:
         as changed, and no reader waits for them. `overwritten` names those with `Draft.is_overwritten`.
 
         `written` also names the files that were only written in place, which may have been a `touch`. A
-        program writes `config.json` and its tokenizer that way with each save. If its new weights replace
-        another trainer's, those must come along, or readers would get parts of two saves.
+        program writes `config.json` and its tokenizer that way with each save. If the save has weights that
+        get a version, those must come along, or readers would get another trainer's beside them.
         """
         saved = [file for file in files if file.name not in may_be_older]
-        takes_over = any(map(self._replaces_others_weights, saved))
-        companions = set(written) if takes_over else set()
+        weights = (file for file in saved if not is_text(file.name))
+        has_new_weights = any(self._gets_a_version(file, file.name in overwritten) for file in weights)
+        companions = set(written) if has_new_weights else set()
         overwritten = companions.union(overwritten)
         changed = [file for file in saved if self._gets_a_version(file, file.name in overwritten)]
         statements = self._of(files, changed, earlier)
         for name in companions & statements.keys():
             statements[name] = statements[name]._replace(is_overwritten=True)
         return statements
-
-    def _replaces_others_weights(self, file: SavedFile) -> bool:
-        """Return whether a file has new weights, under a name for which another author's version counts."""
-        latest = self._core.query.latest(self._kind, file.name)
-        if latest is None or latest.origin == self._core.name or is_text(file.name):
-            return False
-        return self._gets_a_version(file, is_overwritten=False)
 
     def of_commit(self, files: list[SavedFile], earlier: Iterable[str]) -> dict[str, Statement]:
         """Like `of`, for a save that its program has declared with `commit`.

@@ -75,9 +75,21 @@ def own_earlier(query: Queries, key: ArtifactKey) -> list[Record]:
     if newest is None or query.unlisted(newest):
         return []
     records = left_by_replaced(query, key)
-    if query.is_from_earlier_data_folder(newest) and query.holds(newest) and _has_games_to_deliver(newest):
-        records.insert(0, newest)
+    # The old machine may have died between announcing its newest version and sending it.
+    last = query.visible(key)
+    if last is not None and last not in records and _is_left_to_us(query, last, newest):
+        records.insert(0, last)
     return [record for record in records if not record.life.has_offloaded_games]
+
+
+def _is_left_to_us(query: Queries, held: Record, newest: Record) -> bool:
+    """Return whether `held` is what remains of a file that this data folder has not published again."""
+    if held != newest and (held.sequence <= newest.life.since or newest.life.has_offloaded_games):
+        return False
+    return all(
+        query.is_from_earlier_data_folder(record) and _has_games_to_deliver(record)
+        for record in (held, newest)
+    )
 
 
 def outlives_replica(query: Queries, entry: Entry, wall: float) -> bool:

@@ -85,6 +85,7 @@ class Seen:
     written_at: float = -math.inf  # the last scan that found another size or mtime than the one before
     file_id: int | None = None  # see `Marks.file_id`
     is_original: bool = False  # It is the very file that last had the bytes of our version.
+    is_companion: bool = False  # This state is to be published once more: see `companions.py`.
     last_found: float = 0.0  # the time of the last scan that found it
     content: Target | None = None  # its name and hash when `done` was set, unless it was refused
     target: Target | None = None  # for a pointer: the version that it refers to
@@ -135,7 +136,7 @@ class Seen:
         A trainer goes back to its earlier model: it renames a copy into place, or copies it over another
         trainer's delivered one. A `touch` of the file that was published must not have that effect.
         """
-        return self.is_written and not self.is_original
+        return self.is_companion or (self.is_written and not self.is_original)
 
     @property
     def is_in_doubt(self) -> bool:
@@ -224,6 +225,16 @@ class Settling:
         if name in self.seen:
             self.seen[name].done = None
             self._pending[name] = self.seen[name]
+
+    def mark_companions(self, names: Iterable[str]) -> list[str]:
+        """Have these published files count as saved; return those that have not changed or gone since."""
+        unchanged = []
+        for name in dict.fromkeys(names):
+            seen = self.seen.get(name)
+            if seen is not None and not seen.busy and seen.done == seen.signature:
+                seen.is_companion = True
+                unchanged.append(name)
+        return unchanged
 
     def open_names(self) -> list[str]:
         """Return the files that may be unpublished or in doubt."""
@@ -419,6 +430,7 @@ class Settling:
             seen.since = now
             seen.scans = 0
             seen.is_original &= seen.file_id == self.scanner.file_id(name, signature)
+            seen.is_companion = False
             seen.file_id = None
         if seen.file_id is None:
             seen.file_id = self.scanner.file_id(name, signature)

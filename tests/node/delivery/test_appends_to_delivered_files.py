@@ -242,3 +242,20 @@ async def test_copy_is_not_replaced_under_its_writer(start, a, b):
         file.write('{"id": "t1"}\n')
     await trio.sleep(10)
     assert games(b) == Counter(["p0", "p1", "t1"]) and warnings(b, "not_delivered")
+
+
+@on(a=PAIR["a"], b=COPIES)
+async def test_writer_at_the_old_end_of_a_copy_keeps_its_line_and_the_lines_under_it_return(start, a, b):
+    copy = await delivered(a, b, "a/g.jsonl")
+    with copy.open("r+") as file:
+        file.seek(0, os.SEEK_END)
+        play(a, "g.jsonl", "a-longer-game")
+        await trio.sleep(10)
+        time.sleep(0.03)  # until the file gets another time
+        file.write('{"id": "t1"}\n')
+    play(a, "g.jsonl", "p2")
+    await trio.sleep(40)
+    assert '{"id": "t1"}' in copy.read_text().splitlines() and warnings(b, "not_delivered")
+    copy.rename(b.work / "mine.jsonl")
+    await trio.sleep(70)
+    assert games(b) == games(a) and not warnings(b, "not_delivered")

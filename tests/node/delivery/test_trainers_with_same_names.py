@@ -394,6 +394,46 @@ def test_unchanged_file_of_a_save_replaces_that_of_another_trainer_together_with
     story(tmp_path)
 
 
+TWO_ENTRIES = {"share": [MODELS | {"match": "*.pth"}, MODELS | {"match": "*.json"}], "copies": 1}
+
+
+@pytest.mark.parametrize(
+    ("settings", "weights", "lead"),
+    [
+        pytest.param(WRITER, "model.pth", 0, id="share"),
+        pytest.param(TWO_ENTRIES, "step-{}.pth", -10, id="two entries, after the weights"),
+        pytest.param(ONLY_MIRROR, "step-{}.pth", 0, id="mirror of steps"),
+        pytest.param(ONLY_MIRROR, "step-{}.pth", 200, id="mirror, at the start of a run"),
+    ],
+)
+def test_configuration_that_is_written_in_place_follows_its_trainers_weights(
+    settings, weights, lead, tmp_path
+):
+    async def write_configuration(trainer, content):
+        time.sleep(0.03)  # until the file gets another time
+        path_of(trainer).parent.mkdir(parents=True, exist_ok=True)
+        path_of(trainer, "config.json").write_bytes(content)
+
+    @on(a=settings, b=settings, p=READER)
+    async def story(start, a, b, p):
+        await trio.sleep(5)
+        for step, (trainer, content) in enumerate([(a, b'"small"'), (b, b'"large"'), (a, b'"small"')]):
+            if lead >= 0:
+                await write_configuration(trainer, content)
+                await trio.sleep(lead)
+            await promote(trainer, p, name=weights.format(step))
+            if lead < 0:
+                await trio.sleep(-lead)
+                await write_configuration(trainer, content)
+            if settings is not ONLY_MIRROR or lead:  # Only a mirror's save arrives as one.
+                await trio.sleep(30)
+            assert has(p, content, "config.json")
+            await trio.sleep(60)
+        assert not advice(a) and query(a).latest("models", "config.json").origin == "a"
+
+    story(tmp_path)
+
+
 def advice(machine):
     found = machine.peer.status()["problems"]
     return [f"{row['text']}; {row['remedy']}" for row in found if row["code"] == "leftover_file"]
