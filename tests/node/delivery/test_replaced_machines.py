@@ -4,10 +4,13 @@ import shutil
 import sqlite3
 from collections import Counter
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from ringgossip.content.record import ArtifactKey
+from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import INTERVAL
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, play
 from tests.helpers.virtual.scenarios import on, problems
@@ -269,3 +272,20 @@ async def test_replacement_receives_neither_offloaded_games_nor_those_that_it_do
     await lose(b)
     await start(b)
     await finds(b, "kept")
+
+
+@each_format
+def test_replacement_receives_what_is_left_of_a_file_whose_last_version_is_lost(tmp_path, name):
+    @on(a=TRAINER, b=TRAINER)
+    async def story(start, a, b):
+        play(b, name, *OLD)
+        await finds(a, *OLD)
+        with patch.object(Lifecycle, "_start", return_value=[]):  # No download begins.
+            play(b, name, "announced")
+            query = a.peer._engine.core.query
+            await until_async(lambda: query.record(ArtifactKey("games", "b", name)).sequence == 2)
+            await lose(b)
+        await start(b)
+        await finds(b, *OLD)
+
+    story(tmp_path)
