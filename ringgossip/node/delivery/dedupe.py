@@ -88,7 +88,7 @@ class Dedupe:
             order = job()
             if order is None or files.owns(slot.path):
                 return order
-            found = self.users_file(order)
+            found = self._users_file(order)
             if found is not None and self._local.files.needs_polls(found):
                 self._polled[slot] = record.root
             found = found or self._other_delivery(slot, record, renamed)
@@ -109,7 +109,7 @@ class Dedupe:
 
         return work
 
-    def users_file(self, order: Order) -> str | None:
+    def _users_file(self, order: Order) -> str | None:
         """Return a user's file that has all games of an order. Blocks."""
         source = order.source
         if not source.record.is_jsonl and self._local.awaits_snapshot(source.record):

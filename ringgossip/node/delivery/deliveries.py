@@ -39,6 +39,7 @@ from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.delivery.doubles import Doubles
 from ringgossip.node.delivery.hidden_games import HiddenGames
 from ringgossip.node.delivery.local_games import LocalGames
+from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
@@ -75,6 +76,7 @@ class Deliveries:
         engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
         self._doubles = Doubles(engine, lambda: (folder.planner for folder in self._all()))
+        self._users_games = UsersGames(engine, lambda real: (folder.entry_at(real) for folder in self._all()))
         self._hidden_games = HiddenGames(engine, lambda: (folder.second_paths for folder in self._all()))
         self.rules_changed()
         engine.events.subscribe(self._hear)
@@ -127,6 +129,7 @@ class Deliveries:
                     self._all,
                     self.local_games,
                     self._doubles,
+                    self._users_games,
                     self._hidden_games.changed,
                 )
                 # Replace the table, because the threads of shared folders iterate over it.

@@ -38,6 +38,7 @@ from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.delivery.second_paths import SecondPaths
+from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
@@ -109,6 +110,7 @@ class Destination:
         all_: Callable[[], Iterable["Destination"]],
         local_games: LocalGames,
         doubles: Doubles,
+        users_games: UsersGames,
         on_mark: Callable[[ArtifactKey], None],
     ) -> None:
         """`all_` returns the destinations of this peer: a pointer and its target may be in different ones."""
@@ -142,7 +144,7 @@ class Destination:
             planner=self.planner,
             thread=self._thread,
             doubles=doubles,
-            has_equal_file=lambda order: self._dedupe.users_file(order) is not None,
+            users_games=users_games,
             report=self._report,
         )
         self._announcer = Announcer(self.planner, commands, self._thread, self.problems)

@@ -35,6 +35,7 @@ class Games(NamedTuple):
     # Of JSON Lines: the mark of the first line, if more follow. All files may begin with one header.
     opening: int | None = None
     probe: bytes = b""  # of JSON Lines: the hash of the second line, or of the only one
+    ends: frozenset[int] = frozenset()  # the marks of the oldest and the newest game
 
     @property
     def all_marks(self) -> frozenset[int]:
@@ -66,6 +67,14 @@ def games_of(record: Record, store: Store, *, is_ours: bool) -> Games:
     return games_in(file, is_jsonl=record.is_jsonl)
 
 
+def games_in_users_file(file: Path, store: Store) -> Games:
+    """Like `games_in`, for a file of any format. Raises `OperationFailed` if the helper process fails."""
+    is_jsonl, sample = store.snapshots.peek(file)  # Only that process may open a user's database.
+    if not sample:
+        raise OSError(f"{file} cannot be read at the moment")
+    return _lines_in(file) if is_jsonl else _rows_of(None, Sample.unpack(sample))
+
+
 def overlap(earlier: Games, other: Games, *, is_same_name: bool) -> bool:
     """Return whether `other` has a game of `earlier`. Blocks, and raises one of `UNREADABLE`."""
     if (earlier.rows is None) != (other.rows is None):
@@ -82,13 +91,17 @@ def overlap(earlier: Games, other: Games, *, is_same_name: bool) -> bool:
 
 
 def _rows_of(file: Path | None, sample: Sample) -> Games:
-    marks = set()
+    marks: set[int] = set()
+    ends: set[int] = set()
     for table in sample.tables or [sample]:
+        of_table = []
         for game in table.games or ():
             is_numbered = all(isinstance(part, int) for part in game.key)  # Each database has a game 1.
             content = (game.moves or tuple(game.values)) if is_numbered else ()
-            marks.add(hash((table.table, *game.key, content)))
-    return Games(file, frozenset(marks), sample)
+            of_table.append(hash((table.table, *game.key, content)))
+        marks.update(of_table)
+        ends.update(of_table[:1], of_table[-1:])
+    return Games(file, frozenset(marks), sample, ends=frozenset(ends))
 
 
 def _has_rows(file: Path | None, sample: Sample) -> bool:
@@ -108,7 +121,7 @@ def _lines_in(file: Path) -> Games:
     if not first:
         return Games(file, frozenset())
     marks = frozenset([hash(first[-1]), hash(hash_bytes(last))])
-    return Games(file, marks, opening=hash(first[0]) if first[1:] else None, probe=first[-1])
+    return Games(file, marks, opening=hash(first[0]) if first[1:] else None, probe=first[-1], ends=marks)
 
 
 def _hashes(lines: BinaryIO) -> Iterator[bytes]:

@@ -1,6 +1,7 @@
 """Deliver the games of replaced machines under second paths (`folders/delivery/replaced.py`).
 
-Two sorts of version get one, unless the folder is an inbox, or another file has their games (`doubles.py`):
+Two sorts of version get one, unless the folder is an inbox, or another file has their games: a published one
+(`doubles.py`), or one of the user's (`users_games.py`).
 
 - One that this folder had when another data folder began its name again. The ledger remembers that: before
   the new file takes the first path, the second gets an entry without contents.
@@ -13,6 +14,7 @@ Comparisons may read thousands of files, so they run beside the folder's other d
 import math
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +38,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.doubles import Doubles, SecondFile
 from ringgossip.node.delivery.overlaps import UNREADABLE
+from ringgossip.node.delivery.users_games import Search, UsersGames
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.protocol.catalog.choice import Slot
@@ -56,23 +59,22 @@ class SecondPaths:
         planner: Planner,
         thread: Workers,
         doubles: Doubles,
-        has_equal_file: Callable[[Order], bool],
+        users_games: UsersGames,
         report: Callable[[str, str], None],
     ) -> None:
-        """`has_equal_file` blocks, and looks for a user's file as `dedupe` does.
-
-        `report` takes a path and why it is not delivered; an empty reason clears that.
-        """
+        """`report` takes a path and why it is not delivered; an empty reason clears that."""
         self._engine = engine
         self._query = engine.core.query
         self._name = engine.core.name
         self._planner = planner
         self._thread = thread
         self._doubles = doubles
-        self._has_equal_file = has_equal_file
+        self._users_games = users_games
         self._report = report
         self._by_first: dict[str, set[str]] = {}  # first path -> the second ones that have an entry
         self._placed: dict[str, SecondFile] = {}  # by second path
+        self._searches: dict[str, Search] = {}  # by second path: the last search of the user's files
+        self._searches_are_due = False
         self._predecessors: set[Record] = set()  # as of the last sweep
         self._dirty: dict[Slot, None] = {}
         self._failed: dict[Slot, None] = {}  # tried again at the next sweep
@@ -110,7 +112,10 @@ class SecondPaths:
         entry = self._planner.entry(slot)
         if entry is not None and entry.was_taken(record):
             return True
-        is_noted = second_path(slot.path, record) in self._by_first.get(slot.path, ())
+        path = second_path(slot.path, record)
+        if path in self._searches and self._searches[path].found:
+            return False  # The user's file may have only some of its games.
+        is_noted = path in self._by_first.get(slot.path, ())
         return is_noted and slot not in self._failed and self._query.holds(record)
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -119,6 +124,7 @@ class SecondPaths:
         """Find the second paths in the ledger, after a start or a change of the rules."""
         self._files = files
         self._by_first = {}
+        self._searches = {}
         for path in list(self._placed):
             self._forget_file(path)
         for path, entry in list(files.ledger.entries.items()):
@@ -139,10 +145,7 @@ class SecondPaths:
         for record in left:
             path = second_path(slot.path, record)
             if was_delivered(record, entry) and path not in self._planner.entries:
-                await self._thread.call(
-                    partial(self._files.ledger.put, path, Entry(record.key), durable=True)
-                )
-                self._by_first.setdefault(slot.path, set()).add(path)
+                await self._note(slot, path, record)
         own = self._own_key(slot)
         held = [] if own is None else self._query.claimed_versions(own)
         has_own_earlier = any(map(self._query.is_from_earlier_data_folder, held))
@@ -161,6 +164,9 @@ class SecondPaths:
         self._predecessors = predecessors
         for slot in list(self._failed):
             self._mark(slot)
+        if self._searches:
+            self._searches_are_due = True
+            self._wake.set()
         # A volume is mounted late, and its files may wait for minutes until they are published.
         placed = filter(None, map(self._placed.get, paths))
         own = [second.key for second in placed if second.key.origin == self._name]
@@ -177,6 +183,8 @@ class SecondPaths:
         while True:
             await self._wake.wait()
             self._wake = trio.Event()
+            if self._searches_are_due:
+                await self._follow_users_files()
             while self._dirty:
                 slot = next(iter(self._dirty))
                 del self._dirty[slot]
@@ -187,6 +195,15 @@ class SecondPaths:
                 else:
                     self._failed.pop(slot, None)
                 await trio.lowlevel.checkpoint()
+
+    async def _follow_users_files(self) -> None:
+        """Mark the slots of whose games the user has made or deleted a copy."""
+        self._searches_are_due = False
+        with suppress(OSError, OperationFailed):  # The next sweep tries again.
+            for path in await self._users_games.outdated(self._searches.copy()):
+                entry = self._planner.entries.get(path)
+                if entry is not None and (slot := self.slot_of(path, entry)) is not None:
+                    self._mark(slot)
 
     # --- this node's own name ---------------------------------------------------------------------
 
@@ -259,6 +276,10 @@ class SecondPaths:
             return
         if (source := store.path_of(record)) is None:
             raise Unsettled("it is being made whole")
+        search = self._searches[path] = await self._users_games.search(record, source)
+        if search.found:
+            await self._withhold(slot, path, record, f"{search.found} has its games")
+            return
         header = await self._thread.call(partial(store.header_of, record))
         order = Order(path, LocalCopy(record, source, header=header), link=may_link(rule))
         placed = self._placed.get(path)
@@ -266,14 +287,25 @@ class SecondPaths:
             if self._query.is_unlisted(record.key):
                 return
             second = self._second_file(path, Entry.of(record), record.size, record.is_jsonl)
-            is_present = rule.dedupes_games and await self._thread.call(partial(self._has_equal_file, order))
-            if is_present or await self._doubles.is_double(second, record):
+            if await self._doubles.is_double(second, record):
                 await self._remove(path, "another file has its games")
                 return
             self._by_first.setdefault(slot.path, set()).add(path)
             self._watch(path, second)
         store.disclose(record.key)
         await self._carry_out(order)
+
+    async def _note(self, slot: Slot, path: str, record: Record) -> None:
+        """Give a second path an entry without contents."""
+        await self._thread.call(partial(self._files.ledger.put, path, Entry(record.key), durable=True))
+        self._by_first.setdefault(slot.path, set()).add(path)
+
+    async def _withhold(self, slot: Slot, path: str, record: Record, why: str) -> None:
+        """Remove the file at a second path, but keep an entry, so that it returns if the user's copy goes."""
+        self._forget_file(path)
+        if self._planner.entries.get(path) != Entry(record.key):
+            await self._remove_file(path, why)
+            await self._note(slot, path, record)
 
     async def _carry_out(self, order: Order) -> None:
         def deliver() -> bool | Exception:
@@ -313,13 +345,17 @@ class SecondPaths:
 
     async def _remove(self, path: str, why: str) -> None:
         """Remove a second path and its entry. Unless it is of our own name, it never returns."""
+        self._searches.pop(path, None)
         first = first_path(path) or ""
         if path not in self._by_first.get(first, ()):
             return
         self._forget_file(path)
-        if await self._thread.call(partial(self._files.remove, path)):
-            log.info("%s is removed: %s", self._files.folder / path, why)
-        self._report(path, "")
+        await self._remove_file(path, why)
         self._by_first.get(first, set()).discard(path)
         if not self._by_first.get(first):
             self._by_first.pop(first, None)
+
+    async def _remove_file(self, path: str, why: str) -> None:
+        if await self._thread.call(partial(self._files.remove, path)):
+            log.info("%s is removed: %s", self._files.folder / path, why)
+        self._report(path, "")

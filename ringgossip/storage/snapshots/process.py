@@ -49,6 +49,7 @@ from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import Followed, follow, followed, forget, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.locks import SHARED, lock_owner
+from ringgossip.storage.snapshots.peeking import peek
 from ringgossip.storage.snapshots.roster import Run, Summary, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
@@ -364,6 +365,13 @@ def examine_copy(source: str) -> Answer:
     return {}, examiner.sample
 
 
+def peek_at(source: str) -> Answer:
+    """Return the format of a user's file, and its sample; no sample if it cannot be read now."""
+    with suppress(OSError, sqlite3.Error, UnicodeError):
+        return {"is_lines": is_lines(Path(source))}, peek(Path(source)).pack()
+    return {"is_lines": False}, b""
+
+
 def release_hold(source: str) -> Answer:
     """Close the connection that `hold` keeps to `source`."""
     if (known := followed.get(Path(source).resolve())) is not None:
@@ -380,6 +388,7 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
     "connection": find_connection,
     "sample": sample_copy,
     "examine": examine_copy,
+    "peek": peek_at,
     "release": release_hold,
 }
 

@@ -289,3 +289,75 @@ def test_replacement_receives_what_is_left_of_a_file_whose_last_version_is_lost(
         await finds(b, *OLD)
 
     story(tmp_path)
+
+
+# --- a user's copy ----------------------------------------------------------------------------------
+
+# It shares only its jobs, so no record describes another file in its folder.
+JOB_TRAINER = READER | {"share": [GAMES | {"match": "job/*"}]}
+
+
+def put(machine, name, content):
+    (path := machine.work / "games" / name).parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content)
+    return path
+
+
+@each_format
+def test_replacement_receives_its_games_only_while_the_user_has_no_copy(tmp_path, name):
+    @on(a=READER, b=JOB_TRAINER)
+    async def story(start, a, b):
+        content = play(b, f"job/{name}", *OLD).read_bytes()
+        await finds(a, *OLD)
+        await lose(b)
+        copy = put(b, f"rescued/old-{name}", content)
+        await start(b)
+        for _ in range(30):
+            await trio.sleep(0.5)
+            assert files(b) == [f"rescued/old-{name}"]
+        copy.unlink()
+        await finds(b, *OLD)
+        put(b, f"later-{name}", content)
+        play(b, f"later-{name}", "appended")
+        await finds(b, *OLD, "appended")
+
+    story(tmp_path)
+
+
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_readers_second_path_returns_when_the_users_copy_goes(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    copy = put(a, "copy.db", (a.data / "replicas/games/b/s.db@1").read_bytes())
+    await finds(a, *OLD, "new")
+    await a.stop(cleanly=True)
+    copy.unlink()
+    await start(a)
+    await finds(a, *OLD, "new")
+
+
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_users_link_to_a_second_path_is_no_copy(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    [second] = (a.work / "games").rglob("*.earlier-*.db")
+    (link := a.work / "games/latest").symlink_to(second)
+    for _ in range(30):
+        await trio.sleep(0.5)
+        assert link.exists()
+
+
+@on(a=READER, b=JOB_TRAINER)
+async def test_users_copy_counts_although_all_its_games_are_in_the_wal(start, a, b):
+    path = play(b, "job/s.db")
+    with closing(sqlite3.connect(path)) as database:
+        with database:
+            database.executemany("INSERT INTO games VALUES(?)", [(game,) for game in OLD])
+        killed = {suffix: path.with_name(f"s.db{suffix}").read_bytes() for suffix in ("", "-wal")}
+    await finds(a, *OLD)
+    await lose(b)
+    for suffix, content in killed.items():
+        put(b, f"old.db{suffix}", content)
+    await start(b)
+    await trio.sleep(15)
+    assert files(b) == ["old.db"]
