@@ -98,7 +98,7 @@ class SecondPaths:
         if rule is None or rule.once:
             return False
         if record.origin == self._name:
-            return bool(self._shared_paths(record.key)) and not record.life.has_offloaded_games
+            return self._gets_own_games(record.key) and not record.life.has_offloaded_games
         # The path has an earlier state of that file, because this node missed the machine's last games.
         slot = Slot.of(record.key, rule.by_node)
         return second_path(slot.path, record) in self._by_first.get(slot.path, ())
@@ -216,6 +216,15 @@ class SecondPaths:
         visible = None if own is None else self._query.visible(own)
         return None if visible is None or self._query.is_from_earlier_data_folder(visible) else visible
 
+    def _gets_own_games(self, key: ArtifactKey) -> bool:
+        """Return whether to deliver what earlier data folders have published under a name of ours.
+
+        Releases before 0.11.0 did not. The user of a machine that was replaced back then may have merged
+        those games into other files, where no sample would find them.
+        """
+        was_replaced_before_upgrade = self._engine.store.created_by is None
+        return not was_replaced_before_upgrade and bool(self._shared_paths(key))
+
     def _shared_paths(self, key: ArtifactKey) -> list[Path]:
         shares = (share for share in self._engine.config.share if share.kind == key.kind)
         return [share.folder / key.name for share in shares if selection_of(share).selects(key.name)]
@@ -248,7 +257,7 @@ class SecondPaths:
     def _wanted(self, slot: Slot) -> dict[str, Record]:
         """Return the versions for the second paths of a slot, each author's latest first."""
         own = self._own_key(slot)
-        records = own_earlier(self._query, own) if own is not None and self._shared_paths(own) else []
+        records = own_earlier(self._query, own) if own is not None and self._gets_own_games(own) else []
         noted = self._by_first.get(slot.path, set())
         entries = filter(None, map(self._planner.entries.get, noted))
         for key in sorted({entry.key for entry in entries if entry.key != own}):
@@ -276,7 +285,8 @@ class SecondPaths:
             return
         if (source := store.path_of(record)) is None:
             raise Unsettled("it is being made whole")
-        search = self._searches[path] = await self._users_games.search(record, source)
+        search = await self._users_games.search(record, source, is_delivered=path in self._placed)
+        self._searches[path] = search
         if search.found:
             await self._withhold(slot, path, record, f"{search.found} has its games")
             return

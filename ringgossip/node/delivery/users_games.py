@@ -39,6 +39,7 @@ class Search(NamedTuple):
     """The outcome of `UsersGames.search`."""
 
     marks: frozenset[int]  # of the version
+    delivered: Record | None  # the version, if its second path exists: see `_may_replace`
     candidates: frozenset[str]  # the files that shared one of them
     found: str | None
 
@@ -55,28 +56,35 @@ class UsersGames:
         self._by_mark: dict[int, list[str]] = {}
         self._listing_due = -math.inf
 
-    async def search(self, record: Record, replica: Path) -> Search:
+    async def search(self, record: Record, replica: Path, *, is_delivered: bool) -> Search:
         """Look for a user's file with any game of a version. Raises like `games_in_users_file`."""
-        return await self._thread.call(partial(self._search, record, replica))
+        return await self._thread.call(partial(self._search, record, replica, is_delivered))
 
     async def outdated(self, searches: dict[str, Search]) -> list[str]:
         """Return the keys of the searches whose candidates have changed since."""
 
         def compare() -> list[str]:
             self._list_if_due()
-            return [key for key, last in searches.items() if self._candidates(last.marks) != last.candidates]
+            return [
+                key
+                for key, last in searches.items()
+                if self._candidates(last.marks, last.delivered) != last.candidates
+            ]
 
         return await self._thread.call(compare)
 
-    def _search(self, record: Record, replica: Path) -> Search:
+    def _search(self, record: Record, replica: Path, is_delivered: bool) -> Search:
         self._list_if_due()
         games = games_in(replica, is_jsonl=record.is_jsonl)
-        candidates = self._candidates(games.marks)
+        delivered = record if is_delivered else None
+        candidates = self._candidates(games.marks, delivered)
         found = next(filter(partial(self._has_any_of, games), candidates), None)
-        return Search(games.marks, candidates, found)
+        return Search(games.marks, delivered, candidates, found)
 
-    def _candidates(self, marks: Iterable[int]) -> frozenset[str]:
-        paths = (path for mark in marks for path in self._by_mark.get(mark, ()))
+    def _candidates(self, marks: Iterable[int], delivered: Record | None) -> frozenset[str]:
+        paths = [path for mark in marks for path in self._by_mark.get(mark, ())]
+        if delivered is not None:
+            paths = [path for path in paths if _may_replace(Path(path), delivered)]
         # A folder's ledger may have been loaded after the listing.
         return frozenset(path for path in paths if not self._is_delivery(path, Path(path).is_symlink()))
 
@@ -143,6 +151,16 @@ class UsersGames:
             return False
         target = Path(child.path).parent / Path(child.path).readlink()
         return self._is_delivery(f"{_resolved(target.parent)}/{target.name}", target.is_symlink())
+
+
+def _may_replace(file: Path, delivered: Record) -> bool:
+    """Return whether programs may find all games of a second path in a user's file.
+
+    A user takes three games out as `holdout.db`, or makes a backup, `old.db.bak`. The second path must stay.
+    """
+    with suppress(OSError):
+        return file.suffix == Path(delivered.name).suffix and file.stat().st_size >= delivered.size
+    return False
 
 
 def _walk(

@@ -24,6 +24,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Final, Generic, TypeVar, cast
 
+from ringgossip import __version__
 from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
 from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip._base.paths import exists
@@ -373,7 +374,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
         connection.execute("BEGIN IMMEDIATE")
         for statement in (*filter(str.strip, SCHEMA.split(";")), *LATER):
             connection.execute(statement)
-        facts = [("format", FORMAT), ("store", store), ("boot", 0)]
+        facts = [("format", FORMAT), ("store", store), ("boot", 0), ("created_by", __version__)]
         connection.executemany("INSERT INTO meta VALUES(?, ?)", facts)
         connection.execute("COMMIT")
         return True

@@ -143,6 +143,12 @@ def store_id(database: sqlite3.Connection) -> bytes:
     return bytes(database.execute("SELECT value FROM meta WHERE key = 'store'").fetchone()[0])
 
 
+def created_by(database: sqlite3.Connection) -> str | None:
+    """Return the release that created this index; None if that was one before 0.11.0."""
+    row = database.execute("SELECT value FROM meta WHERE key = 'created_by'").fetchone()
+    return None if row is None else str(row[0])
+
+
 def has_published(database: sqlite3.Connection, store: bytes) -> bool:
     """Return whether this store has published anything; until then it may have lost its history."""
     return database.execute("SELECT 1 FROM records WHERE store = ? LIMIT 1", (store,)).fetchone() is not None

@@ -361,3 +361,34 @@ async def test_users_copy_counts_although_all_its_games_are_in_the_wal(start, a,
     await start(b)
     await trio.sleep(15)
     assert files(b) == ["old.db"]
+
+
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_second_path_stays_beside_an_excerpt_and_a_backup(start, a, b):
+    await replace_player(start, b, a, "s.jsonl")
+    await finds(a, *OLD, "new")
+    [second] = (a.work / "games").rglob("*.earlier-*.jsonl")
+    put(a, "old.jsonl.bak", second.read_bytes())
+    play(a, "holdout.jsonl", *OLD[:3])
+    for _ in range(30):
+        await trio.sleep(0.5)
+        assert second.exists()
+
+
+@on(a=READER, b=JOB_TRAINER)
+async def test_trainer_that_was_replaced_before_the_upgrade_gets_no_games_of_its_name(start, a, b):
+    play(b, "job/s.db", *OLD)
+    await finds(a, *OLD)
+    await lose(b)
+    await start(b)
+    await finds(b, *OLD)
+    await b.stop(cleanly=True)
+    # Leave what 0.10.0 would have: replicas, but no second path.
+    with closing(sqlite3.connect(b.data / "index.db")) as index, index:
+        index.execute("DELETE FROM meta WHERE key = 'created_by'")
+    shutil.rmtree(b.work / "games")
+    shutil.rmtree(b.data / "delivered")
+    play(b, "all.db", "first", *OLD, "z-last")
+    await start(b)
+    await trio.sleep(20)
+    assert files(b) == ["all.db"]
