@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
-from ringgossip.content.parts import is_text
 from ringgossip.content.pointers import KEPT_VERSIONS, MAX_POINTER_BYTES, Target
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.content.saves import SavedFile, pack_save
@@ -32,7 +31,6 @@ class Statement(NamedTuple):
     # Publish the file even if these bytes were rolled back. Otherwise the save after a rollback would lack
     # its index, whose bytes are those of the rejected save.
     revives: bool = False
-    is_overwritten: bool = False  # Its save makes it count, whatever its bytes: see `Draft.is_overwritten`.
 
 
 NO_STATEMENT: Final = Statement()
@@ -56,28 +54,16 @@ class SaveStatements:
         earlier: Iterable[str],
         may_be_older: Collection[str],
         overwritten: Collection[str],
-        written: Collection[str] = (),
     ) -> dict[str, Statement]:
         """Return name -> statement for files that a scan of their folder has grouped into one save.
 
         `earlier` names the files of that save that were sent before. `may_be_older` names those for which the
         method of that name is true. The cluster may prefer the version that it has, so they are not treated
         as changed, and no reader waits for them. `overwritten` names those with `Draft.is_overwritten`.
-
-        `written` also names the files that were only written in place, which may have been a `touch`. A
-        program writes `config.json` and its tokenizer that way with each save. If the save has weights that
-        get a version, those must come along, or readers would get another trainer's beside them.
         """
         saved = [file for file in files if file.name not in may_be_older]
-        weights = (file for file in saved if not is_text(file.name))
-        has_new_weights = any(self._gets_a_version(file, file.name in overwritten) for file in weights)
-        companions = set(written) if has_new_weights else set()
-        overwritten = companions.union(overwritten)
         changed = [file for file in saved if self._gets_a_version(file, file.name in overwritten)]
-        statements = self._of(files, changed, earlier)
-        for name in companions & statements.keys():
-            statements[name] = statements[name]._replace(is_overwritten=True)
-        return statements
+        return self._of(files, changed, earlier)
 
     def of_commit(self, files: list[SavedFile], earlier: Iterable[str]) -> dict[str, Statement]:
         """Like `of`, for a save that its program has declared with `commit`.

@@ -63,7 +63,6 @@ class Publication:
     lifetime: int = 0  # Seconds until the version expires. The default, 0, defers to `retention:`.
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
-    is_written: bool = False  # see `Seen.is_written`
     is_overwritten: bool = False  # see `Draft.is_overwritten`
     is_undated: bool = False  # see `Draft.is_undated`
     follows_ns: int | None = None  # see `Draft.follows_ns`
@@ -406,8 +405,7 @@ class Publisher:
         if first.is_committed:
             return statements.of_commit(saved, first.earlier or ())
         overwritten = {what.name for what in batch if what.is_overwritten}
-        written = {what.name for what in batch if what.is_written}
-        return statements.of(saved, first.earlier or (), may_be_older, overwritten, written)
+        return statements.of(saved, first.earlier or (), may_be_older, overwritten)
 
     def _sign(
         self, one: Prepared, what: Publication, stated: Statement, at: float | None, ticket: int, now: float
@@ -445,7 +443,7 @@ class Publisher:
             files=one.files,
             scanned=what.inside is not None and not what.revive,
             deletion=one.deletion,
-            is_overwritten=what.is_overwritten or stated.is_overwritten,
+            is_overwritten=what.is_overwritten,
             is_undated=what.is_undated,
             follows_ns=what.follows_ns,
             has_runs=one.kind == "models",

@@ -3,8 +3,8 @@
 Programs on a trainer load the file that they have saved. After two events, the other machines load another:
 
 - The user has rolled that save back. A rollback changes no file in a folder that is only shared.
-- The user has touched the file, or has written the same bytes into it, after another trainer's save. A job
-  that keeps scratch space from being purged does that too, so it takes no name back (`Seen.is_overwritten`).
+- The user has touched the file after another trainer's save. A job that keeps scratch space from being
+  purged does that too, so it takes no name back (`Seen.is_overwritten`).
 """
 
 from typing import Final

@@ -84,8 +84,7 @@ class Seen:
     preexisting: bool = False  # found by the first scan, and not changed since
     written_at: float = -math.inf  # the last scan that found another size or mtime than the one before
     file_id: int | None = None  # see `Marks.file_id`
-    is_original: bool = False  # It is the very file that last had the bytes of our version.
-    is_companion: bool = False  # This state is to be published once more: see `companions.py`.
+    is_original: bool = False  # It is the very file that we published, and was at most touched since.
     last_found: float = 0.0  # the time of the last scan that found it
     content: Target | None = None  # its name and hash when `done` was set, unless it was refused
     target: Target | None = None  # for a pointer: the version that it refers to
@@ -133,10 +132,10 @@ class Seen:
     def is_overwritten(self) -> bool:
         """Whether it is a save even if it has the bytes of our version.
 
-        A trainer goes back to its earlier model: it renames a copy into place, or copies it over another
-        trainer's delivered one. A `touch` of the file that was published must not have that effect.
+        A trainer takes over from another one again, and writes its earlier model or its `config.json` once
+        more. A `touch` of the file that was published must not have that effect.
         """
-        return self.is_companion or (self.is_written and not self.is_original)
+        return self.is_written and not self.is_original
 
     @property
     def is_in_doubt(self) -> bool:
@@ -157,6 +156,7 @@ class Marks:
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
     being_written: Collection[str] = ()  # the unpublished files that have a writer
+    touched: Collection[str] = ()  # the published files whose new mtime is from a `touch`, not from a write
     forms: Mapping[str, Form] = {}  # for `early.py`: the formats of closed files that may not need to settle
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
@@ -225,16 +225,6 @@ class Settling:
         if name in self.seen:
             self.seen[name].done = None
             self._pending[name] = self.seen[name]
-
-    def mark_companions(self, names: Iterable[str]) -> list[str]:
-        """Have these published files count as saved; return those that have not changed or gone since."""
-        unchanged = []
-        for name in dict.fromkeys(names):
-            seen = self.seen.get(name)
-            if seen is not None and not seen.busy and seen.done == seen.signature:
-                seen.is_companion = True
-                unchanged.append(name)
-        return unchanged
 
     def open_names(self) -> list[str]:
         """Return the files that may be unpublished or in doubt."""
@@ -425,12 +415,12 @@ class Settling:
                 seen.changed_at = now
             if (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
                 seen.written_at = now
+                seen.is_original &= name in self.scanner.touched
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
             seen.signature = signature
             seen.since = now
             seen.scans = 0
             seen.is_original &= seen.file_id == self.scanner.file_id(name, signature)
-            seen.is_companion = False
             seen.file_id = None
         if seen.file_id is None:
             seen.file_id = self.scanner.file_id(name, signature)

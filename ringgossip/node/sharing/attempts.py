@@ -17,7 +17,6 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.named_paths import link_metadata
-from ringgossip.content.parts import is_text
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
 from ringgossip.errors import (
     ArtifactRefused,
@@ -29,7 +28,6 @@ from ringgossip.errors import (
     UsageError,
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
-from ringgossip.folders.sharing.companions import Companions
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.folders.sharing.records import ShareRecords
@@ -44,7 +42,6 @@ from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.stray_wals import StrayWals
-from ringgossip.protocol.core import Published
 from ringgossip.storage.snapshots.helper import PassVoided
 
 _RETRY_SECONDS = 5.0
@@ -71,7 +68,6 @@ class Attempts:
     deliveries: Deliveries | None
     sidecars: Sidecars | None
     copies: SharedCopies | None = None  # with `dedupe`
-    companions: Companions = field(default_factory=Companions)
     stray_wals: StrayWals = field(default_factory=StrayWals)
 
     async def publish(
@@ -177,7 +173,6 @@ class Attempts:
             revive=self.settling.revives(name),
             inside=share.folder,
             preexisting=seen.preexisting,
-            is_written=seen.is_written,
             is_overwritten=seen.is_overwritten or (seen.is_written and is_leftover),
             is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
             follows_ns=None if self.records is None else self.records.follows_ns(name),
@@ -270,18 +265,6 @@ class Attempts:
         else:
             self.copies.note_published(name, outcome[1].root)
 
-    def _report_to_companions(self, name: str, published: Published, records: ShareRecords) -> None:
-        seen = self.settling.seen[name]
-        if KINDS[self.share.kind].live or seen.preexisting or seen.is_companion:
-            return
-        if not published.unchanged:
-            if not is_text(name):
-                self.companions.on_new_weights(published.record, seen.changed_at, seen.since)
-        elif seen.is_written and (counting := records.counting(published.record.name)) is not None:
-            self.companions.on_same_bytes(
-                self.share, name, seen.since, ours=published.record, counting=counting
-            )
-
     def _note(self, name: str, signature: Signature, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen, kind = self.settling.seen[name], KINDS[self.share.kind]
@@ -307,7 +290,6 @@ class Attempts:
                 self.records.backdate(published.record, seen.changed_at)
                 is_touched = published.unchanged and seen.is_written
                 self.records.check_overruled(published.record.name, is_touched=is_touched)
-                self._report_to_companions(name, published, self.records)
                 is_same_inode = seen.signature.inode == signature.inode  # A scan may have found a later file.
                 seen.is_original = is_same_inode and prepared.root == published.record.root
             if self.sidecars is not None and prepared.root == published.record.root:
@@ -368,10 +350,6 @@ class Attempts:
             seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         finally:
             seen.busy = False
-            if seen.done_at >= started:
-                seen.is_companion = False
-            elif seen.is_companion:
-                self.settling.try_again(name)  # It failed for a passing reason, and looks published.
 
 
 def _pace(pacer: SnapshotPacer, outcome: Outcome, started: float) -> None:

@@ -11,6 +11,7 @@ from itertools import islice
 from posixpath import basename, dirname
 from typing import Final
 
+from ringgossip._base.signature import was_touched
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.early import Form, is_candidate, is_log
 from ringgossip.folders.sharing.settling import Marks, Seen
@@ -77,6 +78,7 @@ class Scanner(Marks):
         for name in found.keys() & self.folders.links.keys():
             del self.folders.links[name]  # It is a file now.
         found |= self.folders.finish(self.top, skipped, self.left_out)
+        self._note_touches(found, known)
         if self._share.sends_saves:
             self._note_unpublished(found, known)
         return found, skipped
@@ -98,6 +100,7 @@ class Scanner(Marks):
                 if signature is not None and not name.endswith(self._share.sidecars):
                     found[name] = signature
         self._note_marks(found, known)
+        self._note_touches(found, known)
         return found, dict(findings.skipped)
 
     def _examine(self, listing: Listing, name: str) -> Signature | None:
@@ -128,6 +131,22 @@ class Scanner(Marks):
         if self._sidecars is not None:
             waiting = (name for name, seen in states.items() if seen.done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
+
+    def _note_touches(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        """Find the files that were touched since the last scan. Call this before they are read."""
+        if KINDS[self._share.kind].live:
+            return  # Equal bytes never make a version of those.
+        originals = (name for name in found if name in known and known[name].is_original)
+        changed = (name for name in originals if known[name].signature != found[name])
+        self.touched = set(filter(self._was_touched, changed))
+
+    def _was_touched(self, name: str) -> bool:
+        if folder := self.folders.found.get(name):
+            return folder.was_touched
+        try:
+            return was_touched((self.top / name).stat())
+        except OSError:
+            return False
 
     def _note_candidates(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         unpublished = (name for name in found if name in known and known[name].done != found[name])

@@ -1,7 +1,6 @@
 """All `share:` entries of one peer: starts their watchers, which hand their files to the publisher."""
 
 import os
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,7 +15,6 @@ from ringgossip.config.loading import has_folder
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.folders.mirror.save_report import guesses, saves_to_json
-from ringgossip.folders.sharing.companions import Companions
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.kinds import KINDS
@@ -66,7 +64,6 @@ class Shares:
         self._folders: dict[ShareFolder, SharedFolder] = {}
         self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
         self._renames: dict[str, RenamedGames] = {}  # by kind
-        self._companions: defaultdict[str, Companions] = defaultdict(Companions)  # by kind
         self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
         self._unattended: list[Path] = []
@@ -245,7 +242,6 @@ class Shares:
             tree=tree,
             renames=self._renames_of(share, nursery),
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
-            companions=self._companions[share.kind],
         )
         self._entries[share] = folder.settling
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)

@@ -27,7 +27,6 @@ from ringgossip.folders.mirror.cut_shards import cut_shards
 from ringgossip.folders.mirror.save import Batch
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.advice import publish_command
-from ringgossip.folders.sharing.companions import Companions
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.folders import (
     NOT_ONE_CHECKPOINT,
@@ -81,7 +80,6 @@ class SharedFolder:
         tree: Tree | None = None,
         copies: SharedCopies | None = None,
         renames: RenamedGames | None = None,
-        companions: Companions | None = None,
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
@@ -113,9 +111,7 @@ class SharedFolder:
             deliveries=deliveries,
             sidecars=sidecars,
             copies=copies,
-            companions=companions or Companions(),
         )
-        self.attempts.companions.listeners[share] = self._scan_at_once
         self.departures = Departures(self.attempts)
         self._sidecars = sidecars
         self._copies = copies
@@ -212,9 +208,6 @@ class SharedFolder:
         absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
         settling.unfinished = self._unfinished(found) | self._split_misjudged()
         backlog.add(self._batches(settling.process_scan(found, now, gone=scan.gone, is_extra=is_extra), now))
-        # These have not changed, so they pass by `saves`, which would take them for a save of their own.
-        if companions := settling.mark_companions(self.attempts.companions.take(self.share)):
-            backlog.add([Batch([name]) for name in companions])
         return absent
 
     async def _follow_up(self, scan: Scan, absent: list[str], nursery: trio.Nursery) -> None:

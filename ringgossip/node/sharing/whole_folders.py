@@ -9,11 +9,12 @@ mirror, a checkpoint need not settle once it has the files of another one, and i
 import os
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from operator import attrgetter
 from pathlib import Path
 from posixpath import basename, dirname
 
 from ringgossip._base.paths import exists
-from ringgossip._base.signature import Signature
+from ringgossip._base.signature import Signature, was_touched
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_folder, last_file
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
@@ -132,7 +133,9 @@ class FoundFolders:
 
     def _read(self, name: str, top: Path, changed: int) -> Folder | None:
         """Return a folder's state, or None if it contains no file."""
-        state, entries = top.stat(), frozenset((entry, Signature.of(one)) for entry, one in scan(top))
+        state = top.stat()
+        stats = dict(scan(top))
+        entries = frozenset((entry, Signature.of(stat)) for entry, stat in stats.items())
         if not any(entry.is_file for entry, _ in entries):
             return None
         digest = hash((state.st_ino, entries))
@@ -158,7 +161,18 @@ class FoundFolders:
         signature = combine_signatures(top, listing, signatures)
         newest = (path for path, file in files.items() if file.mtime == modified)
         is_saving = self._share.mirror and any(_is_saved(top / path) for path in newest)
-        return Folder(signature, files, modified, is_marked, name, spans_machines, may_lack_shards, is_saving)
+        last_changed = max((stats[entry] for entry in stats if entry.is_file), key=attrgetter("st_mtime_ns"))
+        return Folder(
+            signature,
+            files,
+            modified,
+            is_marked,
+            name,
+            spans_machines,
+            may_lack_shards,
+            is_saving,
+            was_touched(last_changed),
+        )
 
 
 def _is_saved(path: Path) -> bool:

@@ -342,7 +342,7 @@ def test_trainer_that_copies_its_earlier_model_back_makes_it_count(settings, pau
         await trio.sleep(pause)
         if "deliver" in settings:
             copy_back(a, good, modified_ns)
-        else:  # Its file is still the good one, so only a new file is a save.
+        else:  # Its file is still the good one.
             write(a, good)
         await trio.sleep(300)
         assert has(a, good) and all(has(reader, good) for reader in readers)
@@ -444,9 +444,7 @@ def advice(machine):
     [(WRITER, NAME, False), (ONLY_MIRROR, NAME, True), (ONLY_MIRROR, "checkpoint-5/weights.bin", False)],
     ids=["share", "mirror", "folder"],
 )
-def test_same_bytes_in_the_same_file_take_no_name_back_and_a_new_file_does(
-    settings, name, restarts, tmp_path
-):
+def test_touch_takes_no_name_back_and_a_write_of_the_same_bytes_does(settings, name, restarts, tmp_path):
     @on(a=settings, b=settings, p=READER)
     async def story(start, a, b, p):
         await trio.sleep(5)
@@ -458,12 +456,15 @@ def test_same_bytes_in_the_same_file_take_no_name_back_and_a_new_file_does(
             await start(a)
         await trio.sleep(30)
         assert not advice(a)
-        for change in Path.touch, lambda path: path.write_bytes(old):
+        for number in range(2):
             time.sleep(0.03)
-            change(path_of(a, name))
+            path_of(a, name).touch()
+            await trio.sleep(10)
+            write(a, b"a log", f"events.out.tfevents.{number}")
             await trio.sleep(60)
             assert has(p, later, name) and "ringgossip publish models" in advice(a)[0]
-        write(a, old, name)
+        time.sleep(0.03)
+        path_of(a, name).write_bytes(old)
         await until_async(lambda: has(p, old, name))
         assert not advice(a)
 
