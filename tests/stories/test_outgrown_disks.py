@@ -13,7 +13,6 @@ from ringgossip.events import ArtifactCompleted
 from ringgossip.protocol.membership.node_metadata import DECLINES
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import read_story
-from ringgossip.simulation import world as simulated_world
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.running import Runner
 from tests.helpers.cores import KB, core, long_world_of, told
@@ -100,9 +99,7 @@ def test_models_are_left_to_a_holder_whose_own_limit_covers_them(limits, largest
 
 
 @pytest.mark.parametrize("old_node", [1, 2])  # One of them scans first.
-def test_peer_of_the_last_release_is_not_left_with_all_old_models(old_node, monkeypatch):
-    abilities = simulated_world.our_abilities
-    monkeypatch.setattr(simulated_world, "our_abilities", lambda *a, **k: abilities(*a, **k) - {DECLINES})
+def test_peer_of_the_last_release_is_not_left_with_all_old_models(old_node):
     rules = replace(RULES, copies=1, keep=(Keep(kind="models", newest=2),))
     holders = (PeerSpec(name, rules=rules) for name in ("h1", "h2"))
     world = cluster(*holders, player=replace(RULES, copies=1))
@@ -111,6 +108,8 @@ def test_peer_of_the_last_release_is_not_left_with_all_old_models(old_node, monk
     answer = old._answer
     old._answer = lambda request, *others: answer(replace(request, within_keep=False), *others)
     old._pass_share_on = lambda *_: []
+    words = old._rules._state_words
+    old._rules._state_words = lambda me: words(me) - {DECLINES}
     for step in range(30):
         world.publish(0, "models", f"{step}.db", size=JOB)
         world.run(1.0)

@@ -51,7 +51,6 @@ from ringgossip.protocol.membership.releases import is_too_old
 # formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
 # awaits           Takes reports of absent holders (see `replicas/holdings/absent_holders.py`).
 # history          Answers queries about its trash (see `replicas/history/trash_queries.py`).
-# declines         Refuses a pledge that is requested `within_keep`, if the version exceeds its `keep:`.
 # nearest          Has found several addresses by itself, so their order is no choice (`net/nearness.py`).
 # leaf             Uses relays, but does not act as one.
 # symlinks         Delivers an author's symlink to a folder as one (`content/named_paths.py`).
@@ -64,6 +63,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # judging:<kind>   Has old files of this kind to publish, unless they are copies (`folders/sharing/turns.py`).
 # ranks:<kind>     May hold outranked versions of this kind only as backup copies.
 # limits:<kind>    Has reached a limit of `keep:`, and holds older versions only as their keeper.
+# declines         Has reached such a limit, and refuses pledges beyond it that are requested `within_keep`.
 # crowded          Has `keep:`, and a disk so full that other holders should be the keepers.
 # https:<port>     Has an HTTPS port, which also accepts links.
 
@@ -74,7 +74,6 @@ EMPTY = "empty"
 FORMATS = "formats"
 AWAITS = "awaits"
 HISTORY = "history"
-DECLINES = "declines"
 SYMLINKS = "symlinks"
 LEAF = "leaf"
 NEAREST = "nearest"
@@ -85,6 +84,7 @@ RESTORED = "restored"
 JUDGING = "judging:"
 RANKS = "ranks:"
 LIMITS = "limits:"
+DECLINES = "declines"
 CROWDED = "crowded"
 _KIND = "kind:"
 _HTTPS = "https:"
@@ -111,7 +111,6 @@ def our_abilities(
         FORMATS,
         AWAITS,
         HISTORY,
-        DECLINES,
         SYMLINKS,
         JOINED if joined else _ENROLLED,
         f"{_STREAMS}{streams}",

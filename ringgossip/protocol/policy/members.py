@@ -188,10 +188,12 @@ class Members:
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
 
-    def declines_beyond_keep(self, peer: PeerId) -> bool:
-        """Return whether a member heeds `PledgeWanted.within_keep`."""
+    def pledges_beyond_keep(self, peer: PeerId, kind: str) -> bool:
+        """Return whether a member has reached a limit, but ignores `within_keep`, as 0.10.0 does."""
         member = self._member(peer)
-        return member is not None and DECLINES in member.facts.abilities
+        if member is None:
+            return False
+        return LIMITS + kind in member.facts.abilities and DECLINES not in member.facts.abilities
 
     def is_expected_to_stay(self, peer: PeerId) -> bool:
         """Return whether a member is neither ephemeral nor leaving."""

@@ -24,6 +24,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Out, Tell
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,
+    DECLINES,
     DRAINED,
     JOINED,
     LEAVING,
@@ -58,6 +59,7 @@ from ringgossip.strategies import Plan
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
 _EARLY_RESUME = 90.0  # seconds; the disk is read every 30, and a large file takes a while to delete
 OVERDUE = "its lifetime has ended by this node's clock, which no other member confirms"
+_KEEP_WORDS = (LIMITS, DECLINES, CROWDED)  # the abilities that advertise the state of `keep:`
 
 
 class Rules:
@@ -129,7 +131,7 @@ class Rules:
         self.rate_limit_of = members.rate_limit_of
         self.compresses = members.compresses
         self.accepts_planes = members.accepts_planes
-        self.declines_beyond_keep = members.declines_beyond_keep
+        self.pledges_beyond_keep = members.pledges_beyond_keep
         self.is_expected_to_stay = members.is_expected_to_stay
         self.rescan = self.rescans.request
         self.rescan_artifact = self.rescans.add
@@ -198,6 +200,8 @@ class Rules:
         words = set(self.bucket_ability.split())
         words.update(RANKS + kind for kind in me.ranked_kinds)
         words.update(LIMITS + kind for kind in self.limited_kinds)
+        if self.limited_kinds:
+            words.add(DECLINES)
         if self.is_leaving:
             words.add(LEAVING)
         if self.is_drained:
@@ -209,7 +213,7 @@ class Rules:
     def change_facts(self, facts: MemberFacts) -> None:
         """Update this node's facts, except disk usage. Call `facts()` for the metadata to advertise."""
         # A caller may pass a modified result of `facts`, whose words for `keep:` would then never go.
-        abilities = frozenset(word for word in facts.abilities if not word.startswith((LIMITS, CROWDED)))
+        abilities = frozenset(word for word in facts.abilities if not word.startswith(_KEEP_WORDS))
         self._facts = replace(
             facts, abilities=abilities, disk_used=self._facts.disk_used, disk_free=self._facts.disk_free
         )

@@ -315,8 +315,9 @@ class Eviction:
         holders = self._placement.stand_ins(record, self._guard.needs_exact_version(record))
         before_us = self._ranked_before_us(record, holders)
         # A peer of 0.10.0 would pledge whatever its limit, and so be left with every old version.
-        willing = (peer for peer in holders if peer in before_us or self._rules.declines_beyond_keep(peer))
-        replicas = (peer for peer in willing if peer != record.signer)
+        spared = {peer for peer in holders if self._rules.pledges_beyond_keep(peer, record.kind)}
+        spared.difference_update(before_us)
+        replicas = (peer for peer in holders if peer != record.signer and peer not in spared)
         linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
         if self._obstacle_if_pledged(removal, linked, now):
             return []
