@@ -70,15 +70,6 @@ class Signature(NamedTuple):
         return self._replace(inode=hash((self.inode, wal.without_ctime())))
 
 
-def was_touched(found: os.stat_result) -> bool:
-    """Return whether a file's last change was a `touch`. Take `found` before reading the file.
-
-    A touch sets all three times to the present (utimensat(2)), whereas a write leaves the access time alone.
-    A program that reads the file in between may hide the touch, which then looks like a write.
-    """
-    return found.st_atime_ns == found.st_mtime_ns == found.st_ctime_ns
-
-
 def _signed(number: int) -> int:
     """Convert a 64-bit number to SQLite's signed range; some overlayfs inodes use all 64 bits."""
     return number if 0 <= number < 2**63 else (number + 2**63) % 2**64 - 2**63

@@ -11,7 +11,6 @@ from itertools import islice
 from posixpath import basename, dirname
 from typing import Final
 
-from ringgossip._base.signature import was_touched
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.early import Form, is_candidate, is_log
 from ringgossip.folders.sharing.settling import Marks, Seen
@@ -23,6 +22,7 @@ from ringgossip.node.sharing.scanning import Findings, OddGames, scan_folder
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER
+from ringgossip.node.sharing.touches import was_touched
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
@@ -144,7 +144,7 @@ class Scanner(Marks):
         if folder := self.folders.found.get(name):
             return folder.was_touched
         try:
-            return was_touched((self.top / name).stat())
+            return was_touched(self.top / name, (self.top / name).stat())
         except OSError:
             return False
 

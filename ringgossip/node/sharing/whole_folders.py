@@ -7,16 +7,16 @@ mirror, a checkpoint need not settle once it has the files of another one, and i
 """
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from operator import attrgetter
 from pathlib import Path
 from posixpath import basename, dirname
 
 from ringgossip._base.paths import exists
-from ringgossip._base.signature import Signature, was_touched
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_folder, last_file
+from ringgossip.content.folders import Entry
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.order import pattern_of
@@ -26,6 +26,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
+from ringgossip.node.sharing.touches import was_touched
 from ringgossip.storage.files.folders import combine_signatures, list_folder, scan
 from ringgossip.storage.files.sqlite_files import is_database_file
 
@@ -161,7 +162,7 @@ class FoundFolders:
         signature = combine_signatures(top, listing, signatures)
         newest = (path for path, file in files.items() if file.mtime == modified)
         is_saving = self._share.mirror and any(_is_saved(top / path) for path in newest)
-        last_changed = max((stats[entry] for entry in stats if entry.is_file), key=attrgetter("st_mtime_ns"))
+        is_touch = self._was_touched(name, top, stats)
         return Folder(
             signature,
             files,
@@ -171,7 +172,18 @@ class FoundFolders:
             spans_machines,
             may_lack_shards,
             is_saving,
-            was_touched(last_changed),
+            is_touch,
+        )
+
+    def _was_touched(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> bool:
+        """Return whether all changes since the last scan were touches. A save may end with `touch DONE`."""
+        if name not in self.found:
+            return False
+        mtimes = {path: file.mtime for path, file in self.found[name].files.items()}
+        return all(
+            was_touched(top / entry.path, stat)
+            for entry, stat in stats.items()
+            if entry.is_file and stat.st_mtime_ns != mtimes.get(entry.path)
         )
 
 

@@ -17,6 +17,8 @@ import ringgossip
 from ringgossip.content.saves import partners_of
 from ringgossip.events import AuthorChanged
 from ringgossip.identity.authority import retire
+from ringgossip.node.sharing.touches import was_touched
+from ringgossip.node.sharing.undated import created_ns
 from ringgossip.storage.published.private_copies import PrivateCopies
 from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.scenarios import MODELS, on, problems
@@ -469,6 +471,30 @@ def test_touch_takes_no_name_back_and_a_write_of_the_same_bytes_does(settings, n
         assert not advice(a)
 
     story(tmp_path)
+
+
+@on(a=ONLY_MIRROR, b=ONLY_MIRROR, p=READER)
+async def test_touched_marker_does_not_hide_that_its_folder_was_written_again(start, a, b, p):
+    weights, marker = "checkpoint-5/weights.bin", "checkpoint-5/DONE"
+    await trio.sleep(5)
+    first, second = os.urandom(SIZE), os.urandom(SIZE)
+    for trainer, content in (a, first), (b, second), (a, first):
+        path_of(trainer, weights).parent.mkdir(parents=True, exist_ok=True)
+        path_of(trainer, weights).write_bytes(content)
+        time.sleep(0.03)  # until the marker gets a later time
+        path_of(trainer, marker).touch()
+        await trio.sleep(60)
+        assert has(p, content, weights)
+
+
+def test_new_file_with_three_equal_times_was_not_touched(tmp_path):
+    (path := tmp_path / "config.json").open("x").close()
+    if not created_ns(path):
+        pytest.skip("this file system has no birth times")
+    assert not was_touched(path, path.stat())
+    time.sleep(0.03)  # until the file gets another time
+    path.touch()
+    assert was_touched(path, path.stat())
 
 
 @on(a=WRITER, b=WRITER, p=READER)
