@@ -121,10 +121,18 @@ def use_client(facts: Facts) -> None:
             peer.artifacts("none")
 
 
+def use_pickled(facts: Facts, opener: str, peer: Any) -> None:
+    """An embedded peer arrives in another process as a client."""
+    with pickle.loads(pickle.dumps(peer)) as client:
+        works = type(client.members()) is list and client.status()["node"] == peer.name
+    facts.among(f"a pickled {opener}", ["blocks, and answers for its node"] if works else [])
+
+
 async def use_open_peer(facts: Facts, calls_all: bool) -> None:
     async with ringgossip.open_peer("c.yaml") as peer:
         if calls_all:
             await use(facts, "open_peer", peer)
+            use_pickled(facts, "open_peer", peer)
         peer.blocking().status()
         async with peer.listen() as events:
             await peer.sync("games", ["c"])
@@ -147,6 +155,7 @@ def use_run_peer(facts: Facts) -> None:
     os.environ.update({f"RINGGOSSIP_{key}": value for key, value in keys.items()})
     with ringgossip.run_peer(join="@token") as peer:
         asyncio.run(use(facts, "run_peer", peer))
+        use_pickled(facts, "run_peer", peer)
         with peer.listen() as events:
             peer.sync("games", [peer.name])
             facts.answer("run_peer.listen()", next(filter(is_completion, events)))
@@ -178,12 +187,24 @@ def use_facade(facts: Facts, other: str) -> None:
     facts.answer("facade.schedule_sync()", asyncio.run(facade.SyncScheduler().schedule_sync(["a"])))
     urgent = facade.SyncFacade(data=Path("a")).trigger_priority_sync(source_node=other)
     facts.answer("facade.trigger_priority_sync()", asyncio.run(urgent))
+    wanted = facade.SyncFacade(data=Path("a")).trigger_priority_sync(data_type="npz")
+    facts.answer("facade.trigger_priority_sync() without a source", asyncio.run(wanted))
     facts.answer("facade.health_check()", facade.AutoSyncDaemon.get_instance().health_check())
     use_coordinator(facts)
     games = Path("selfplay.db").resolve()
     assert facade.check_sqlite_integrity(games) and facade.is_database_safe_to_sync(games)
     too_few = facade.verify_game_count(games, 99)
     assert facade.verify_game_count(games, 12) and not too_few and too_few.reason
+
+
+def use_facade_errors(facts: Facts) -> None:
+    """The facade's errors are also built-in ones, even after a pool has pickled them."""
+    Path("no-peer").mkdir()
+    for subject, data, kind in (("without a peer", "no-peer", "games"), ("for an unknown kind", "a", "none")):
+        with pytest.raises(ringgossip.RinggossipError) as raised:
+            asyncio.run(facade.SyncFacade(data=Path(data)).sync(kind, ["a"]))
+        error = pickle.loads(pickle.dumps(raised.value))
+        facts.name(f"the error of the facade {subject}", type(error))
 
 
 def use_coordinator(facts: Facts) -> None:
@@ -231,6 +252,7 @@ def main() -> None:
     use_run_peer(facts)
     use_gone_nodes(facts)
     use_facade(facts, sys.argv[1])
+    use_facade_errors(facts)
     use_examples(facts)
     print(json.dumps(facts.lost))
 

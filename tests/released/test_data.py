@@ -885,7 +885,7 @@ def unpack_0_10(sandbox: Sandbox) -> Stored:
     return old
 
 
-def start_0_10(old: Stored, node: str, seed: str = "") -> str:
+def start_upgraded(old: Stored, node: str, seed: str = "") -> str:
     """Start a node, and return its address."""
     old.remember(node)
     return old.start(node, RINGGOSSIP_SEEDS=seed or old.sandbox.silent_address())["address"]
@@ -897,7 +897,7 @@ def lines_below(folder: Path) -> list[str]:
 
 def test_0_10_displaced_saves_stay_and_written_lines_are_passed_on_once(sandbox: Sandbox) -> None:
     old = unpack_0_10(sandbox)
-    start_0_10(old, "one")
+    start_upgraded(old, "one")
     for name in ("best.pth", "last.pth"):
         saved = old.expected["saves"]["one"][name]
         assert by_reading(old.wait("one", "models", name, "--origin", "one")) == saved
@@ -915,9 +915,9 @@ def test_0_10_lost_games_shared_out_files_and_outranked_models_are_delivered(san
     models, games = old.expected["models"], old.expected["synced"]
     # It equals a file that the player deleted long ago, so it is no rename of that one.
     again = save(old.root / "player/games/results/again.jsonl", old.expected["deleted"].encode())
-    seed = start_0_10(old, "one")
+    seed = start_upgraded(old, "one")
     for node in ("two", "three", "player"):
-        start_0_10(old, node, seed)
+        start_upgraded(old, node, seed)
     old.arrives("player/npz", old.expected["npz"])
     old.arrives("one/synced/player/results/again.jsonl", again)
 
@@ -938,3 +938,69 @@ def test_0_10_lost_games_shared_out_files_and_outranked_models_are_delivered(san
     }
     assert found == games | {"player/results/again.jsonl": by_reading(again)}
     assert sum(text.endswith("/old.pth") for text in old.listed("player")) == 1
+
+
+# --- 0.11.0 ---------------------------------------------------------------------------------------
+
+
+def unpack_0_11(sandbox: Sandbox) -> Stored:
+    old = Stored(sandbox, "0.11.0", by_reading)
+    old.adopt_signatures()
+    return old
+
+
+def files_below(folder: Path) -> dict[str, Any]:
+    paths = (path for path in folder.glob("[!.]*/**/[!.]*") if path.suffix in (".db", ".jsonl"))
+    found = {str(path.relative_to(folder)): by_reading(path) for path in paths}
+    return found | {path.name: by_reading(path) for path in folder.glob("*.jsonl")}
+
+
+def second_path_of(old: Stored, first: str) -> str:
+    """Return the second path that a file had on `two`."""
+    stem = first.partition(".")[0]
+    names = old.expected["folders"]["two/synced"]
+    return next(name for name in names if name.startswith(f"{stem}.earlier-") and name[-3:] == first[-3:])
+
+
+def test_0_11_second_paths_stay_return_and_end_with_their_versions(sandbox: Sandbox) -> None:
+    old = unpack_0_11(sandbox)
+    folders = {name: dict(files) for name, files in old.expected["folders"].items()}
+
+    def all_are_delivered() -> None:
+        for folder in ("one/synced", "one/copied", "two/synced", "three/synced"):
+            becomes(partial(files_below, old.root / folder), folders[folder])
+
+    seed = start_upgraded(old, "one")
+    (old.root / "two/synced" / second_path_of(old, "two/live/own.db")).unlink()
+    for node in ("two", "three", "player"):
+        start_upgraded(old, node, seed)
+    jobs = {name: content for name, content in folders["one/synced"].items() if "/jobs/" in name}
+    folders["three/synced"] |= jobs  # It was replaced before the upgrade, so it gets no games of its name.
+    all_are_delivered()
+    old.check_nothing_was_fetched("one")
+
+    (old.root / "three/synced/mine.jsonl").unlink()
+    withheld = second_path_of(old, "player/live/selfplay.jsonl")
+    folders["three/synced"][withheld] = folders["three/synced"].pop("mine.jsonl")
+    first = "player/live/selfplay.db"
+    old.ask("player", "withdraw", f"games/{first}", "--up-to", old.expected["earlier"][first])
+    for node in ("one", "two", "three"):
+        del folders[f"{node}/synced"][second_path_of(old, first)]
+    all_are_delivered()
+
+
+def test_0_11_deleted_games_are_repaired_after_their_keeper_is_lost(sandbox: Sandbox) -> None:
+    old = unpack_0_11(sandbox)
+    deleted = old.expected["deleted games"]
+    keeper = deleted["keepers"][0]
+    (heir,) = {"four", "five", "six"} - set(deleted["keepers"])
+    start_upgraded(old, heir, start_upgraded(old, keeper))
+
+    def held() -> set[int]:
+        versions = old.ask(heir, "versions", "games", "old.db", "--origin", "cleaner")["versions"]
+        return {version["sequence"] for version in versions if heir in version["holders"]}
+
+    until(lambda: "games/cleaner/old.db" in old.listed(heir))
+    until(lambda: deleted["version"] in held(), "the repair of the deleted games")
+    sandbox.stop(keeper)
+    assert by_reading(old.wait(heir, "games", "old.db", "--version", deleted["version"])) == deleted["before"]

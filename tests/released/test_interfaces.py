@@ -92,7 +92,7 @@ def test_stories_and_extensions_still_load(sandbox: Sandbox) -> None:
 
 
 def listen_like_0_9(data: Path) -> Iterator[dict[str, Any]]:
-    """Subscribe to a peer's events, and return them as the libraries of 0.9.0 and 0.10.0 read them."""
+    """Subscribe to a peer's events, and return them as the libraries of 0.9.0 to 0.11.0 read them."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(TIMEOUT)
         moved = data / "socket"
@@ -361,7 +361,7 @@ class Tour:
         self.ask("commit e-out --data e --copies 1 --timeout", TIMEOUT)
         expired = next(event for event in events if event["event"] == "ArtifactExpired")
         fields = [f"{name} is set" for name, value in expired.items() if value]
-        for version in ("0.9.0", "0.10.0"):
+        for version in ("0.9.0", "0.10.0", "0.11.0"):
             self.facts.among(f"ArtifactExpired for the library of {version}", fields)
         assert self.ask("versions models --data e", subject="versions without a name")["versions"]
         self.facts.answer("status --json with commits", self.json("status", "--data", "e"))

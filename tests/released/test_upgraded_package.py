@@ -20,7 +20,7 @@ from tests.released.sandbox import HERE, Sandbox, configure
 pytestmark = pytest.mark.slow
 
 OURS = Path(ringgossip.__file__).parent
-RELEASES = cases(["0.9.0", "0.10.0"])
+RELEASES = cases(["0.9.0", "0.10.0", "0.11.0"])
 FIRST_USES = ["data folder", "node.yaml", "facade"]
 
 # A program that runs a peer in its own process must be stopped for an upgrade.
