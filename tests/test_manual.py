@@ -68,7 +68,7 @@ def test_the_title_of_a_page_is_its_name() -> None:
 
 
 def test_the_page_of_releases_has_the_commits_that_the_gate_installs() -> None:
-    installed = re.findall(r"\b(0\.\d+\.0) ([0-9a-f]{7})\b", (REPOSITORY / ".ci/environments.sh").read_text())
+    installed = re.findall(r"\b(0\.\d+\.0) ([0-9a-f]{7})", (REPOSITORY / ".ci/environments.sh").read_text())
     listed = [(release, commit[:7]) for release, commit in table("releases.md", "release")[1:]]
     assert sorted(listed) == sorted(installed)
 

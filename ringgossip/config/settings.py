@@ -272,11 +272,19 @@ class DeliverRule:
         default=(),
         since=(0, 10),
     )
+    second_paths: bool = key(
+        SWITCH, "keep the games of a replaced machine beside its successor's", default=True, since=(0, 12)
+    )
 
     @property
     def dedupes_games(self) -> bool:
         """Whether files are compared under any name. Programs load the other kinds by their names."""
         return self.dedupe and KINDS[self.kind].has_games
+
+    @property
+    def makes_second_paths(self) -> bool:
+        """Whether a replaced machine's games get a path of their own. An inbox has given its files away."""
+        return self.second_paths and not self.once
 
     @property
     def links(self) -> bool:

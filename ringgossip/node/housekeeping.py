@@ -173,11 +173,17 @@ async def watch_sources(engine: Engine, is_needed: Callable[[Record], bool]) -> 
             for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
                 if not is_needed(record):
                     engine.perform(engine.core.source_deleted(record, trio.current_time()))
-            for record in engine.store.awaiting_repair():
-                ended = query.unlisted(query.record(record.key) or record)
+            for record, ended in _ends_of_damaged(engine).items():
                 if ended:
-                    keep = ended is not Unlisted.EXPIRED or engine.core.query.is_pinned(record.key)
+                    keep = ended is not Unlisted.EXPIRED or query.is_pinned(record.key)
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
+
+
+def _ends_of_damaged(engine: Engine) -> dict[Record, Unlisted]:
+    """Return how each version that awaits its repair has ended. A replica waits for any listed version."""
+    store, query = engine.store, engine.core.query
+    ends = {record: query.unlisted(query.record(record.key) or record) for record in store.awaiting_repair()}
+    return ends | {record: query.end_of_version(record) for record in store.changed_predecessors()}
 
 
 def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str]:
@@ -187,11 +193,11 @@ def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str
     """
     query = engine.core.query
     is_elsewhere = query.has_copy_that_outlasts_us if is_leaving else query.is_held_elsewhere
-    paths = (
-        engine.store.data / "replicas" / record.key.text
-        for record in engine.store.awaiting_repair()
-        if is_database(record) and not is_elsewhere(record)
-    )
+    changed = {
+        record: engine.store.data / "replicas" / record.key.text for record in engine.store.awaiting_repair()
+    }
+    changed |= engine.store.changed_predecessors()
+    paths = (path for record, path in changed.items() if is_database(record) and not is_elsewhere(record))
     replaced = engine.store.changed_replicas.last_copies()
     return sorted(str(path) for path in (*paths, *replaced) if is_file(path))
 

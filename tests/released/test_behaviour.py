@@ -16,7 +16,7 @@ HERE = Path(__file__).parent
 RECORDED = {version: json.loads((HERE / version / "behaviour.json").read_text()) for version in ADMITTED}
 CORRECTIONS = yaml.safe_load((HERE / "behaviour/corrections.yaml").read_text())
 CORRECTED = json.loads((HERE / "behaviour/corrected.json").read_text())  # where no release was right
-UNRELEASED_KEYS: dict[str, set[str]] = {}  # Each gets a setup once a release can record it.
+UNRELEASED_KEYS = {"deliver": {"second_paths"}}  # Each gets a setup once a release can record it.
 
 
 def corrected_since(version: str) -> set[str]:

@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import Final
 
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.descent import descent
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.delivered import Entry
@@ -66,6 +66,25 @@ def left_by_replaced(query: Queries, key: ArtifactKey, elsewhere: Iterable[Recor
     return left[::-1]
 
 
+def left_by_restored(query: Queries, key: ArtifactKey) -> list[Record]:
+    """Return the held versions of a name that its author lost when its disk went back to a snapshot.
+
+    They get no second path, because the author's file still has the games from before the snapshot.
+    """
+    newest = query.record(key)
+    if newest is None:
+        return []
+    held = (record for record in query.claimed_versions(key) if record != newest)
+    older = sorted(held, key=lambda record: record.sequence)
+    return [
+        record
+        for record, successor in pairwise([*older, newest])
+        if record.store == successor.store
+        if descent(record, successor) in (Descent.FORKED, Descent.RESTORED)
+        if record.sequence > newest.life.since and _has_games_to_deliver(record)
+    ]
+
+
 def own_earlier(query: Queries, key: ArtifactKey) -> list[Record]:
     """Return the held versions of a name of ours that earlier data folders have left, the latest first.
 
@@ -103,6 +122,13 @@ def outlives_replica(query: Queries, entry: Entry, wall: float) -> bool:
         return False
     ends_at = newest.life._replace(published_at=entry.saved_ns // 10**6).expires_at
     return not 0 < ends_at <= wall
+
+
+def is_last_copy(query: Queries, entry: Entry, wall: float) -> bool:
+    """Return whether a second path is a copy of listed games that no node is known to hold."""
+    if entry.is_link or not entry.contents or not outlives_replica(query, entry, wall):
+        return False
+    return not query.is_content_held(entry.key, bytes.fromhex(entry.root))
 
 
 def was_delivered(record: Record, entry: Entry | None) -> bool:

@@ -3,6 +3,8 @@
 The catalog lists only the newest version of a name. So a trainer that joins after a replacement, or that
 missed the old machine's last games, knows of that file only because other members announce their copies. It
 requests those records, and then judges them like the versions that it holds.
+
+The games that a machine has lost by going back to a snapshot are only named.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,12 +17,13 @@ from ringgossip._base.text import command_for, names_text
 from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import RinggossipError
-from ringgossip.folders.delivery.replaced import left_by_replaced
+from ringgossip.folders.delivery.replaced import left_by_replaced, left_by_restored
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import NOT_COMPARED
 from ringgossip.protocol.requests.answers import VersionsRequest
 
@@ -73,31 +76,43 @@ class HiddenGames:
             self._looked_up[key] = entries
 
     def problems(self) -> list[Problem]:
-        """Return a note that names the hidden files, and the command that reads the first."""
-        hidden = [
+        """Return notes that name the hidden files, each with the command that reads the first."""
+        found = []
+        if hidden := self._hidden([*self._kept_among(left_by_replaced), *self._left_elsewhere()]):
+            text = f"games of replaced machines are not delivered here: {_versions_text(hidden)}"
+            found.append(problem("games_hidden", text, f"`{_wait_command(hidden[0])}` prints a path to read"))
+        if hidden := self._hidden(self._kept_among(left_by_restored)):
+            names = _versions_text(hidden)
+            text = f"a machine was restored from a snapshot, and its later games are only in {names}"
+            remedy = f"`{_wait_command(hidden[0])}` prints a path to read; that file has the older games too"
+            found.append(problem("games_hidden", text, remedy))
+        return found
+
+    def _hidden(self, records: Iterable[Record]) -> list[Record]:
+        """Return the versions that a folder has a rule for, but that none shows."""
+        return [
             record
-            for record in dict.fromkeys((*self._left_here(), *self._left_elsewhere()))
+            for record in dict.fromkeys(records)
             if any(folder.has_rule(record.key) for folder in self._folders())
             if not any(folder.shows(record) for folder in self._folders())
         ]
-        if not hidden:
-            return []
-        names = names_text([f"{record.key.text}@{record.sequence}" for record in hidden])
-        first = hidden[0]
-        command = command_for(
-            "wait", first.kind, first.name, "--origin", first.origin, "--version", first.sequence
-        )
-        remedy = f"`{command}` prints a path to read"
-        return [
-            problem("games_hidden", f"games of replaced machines are not delivered here: {names}", remedy)
-        ]
 
-    def _left_here(self) -> list[Record]:
+    def _kept_among(self, left_by: Callable[[Queries, ArtifactKey], list[Record]]) -> list[Record]:
         # One that has yet to be compared may turn out to have no game of its own.
         kept = {record for record, stays in self._query.kept_predecessors() if stays is not NOT_COMPARED}
         keys = sorted({record.key for record in kept if KINDS[record.kind].has_games})
-        return [record for key in keys for record in left_by_replaced(self._query, key) if record in kept]
+        return [record for key in keys for record in left_by(self._query, key) if record in kept]
 
     def _left_elsewhere(self) -> list[Record]:
         left = (record for records in self._elsewhere.values() for record in records)
         return [record for record in left if not self._query.has_data_of(record)]
+
+
+def _versions_text(records: list[Record]) -> str:
+    return names_text([f"{record.key.text}@{record.sequence}" for record in records])
+
+
+def _wait_command(record: Record) -> str:
+    return command_for(
+        "wait", record.kind, record.name, "--origin", record.origin, "--version", record.sequence
+    )

@@ -1,7 +1,7 @@
 """Deliver the games of replaced machines under second paths (`folders/delivery/replaced.py`).
 
-Two sorts of version get one, unless the folder is an inbox, or another file has their games: a published one
-(`doubles.py`), or one of the user's (`users_games.py`).
+Two sorts of version get one, unless the rule has `second_paths: false` or `once`, or another file has their
+games: a published one (`doubles.py`), or one of the user's (`users_games.py`).
 
 - One that this folder had when another data folder began its name again. The ledger remembers that: before
   the new file takes the first path, the second gets an entry without contents.
@@ -28,6 +28,7 @@ from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner
 from ringgossip.folders.delivery.replaced import (
     first_path,
+    is_last_copy,
     left_by_replaced,
     outlives_replica,
     own_earlier,
@@ -78,6 +79,8 @@ class SecondPaths:
         self._predecessors: set[Record] = set()  # as of the last sweep
         self._dirty: dict[Slot, None] = {}
         self._failed: dict[Slot, None] = {}  # tried again at the next sweep
+        self._postponed: dict[Slot, None] = {}  # likewise, because a second path cannot be removed yet
+        self._last_copies: set[str] = set()  # those that stay despite `second_paths: false`, and were logged
         self._wake = trio.Event()
 
     # --- queries ----------------------------------------------------------------------------------
@@ -95,7 +98,7 @@ class SecondPaths:
     def is_due(self, record: Record) -> bool:
         """Return whether a replaced machine's file belongs at a second path here, unless it is a double."""
         rule = self._planner.rule_for(record.key)
-        if rule is None or rule.once:
+        if rule is None or not rule.makes_second_paths:
             return False
         if record.origin == self._name:
             return self._gets_own_games(record.key) and not record.life.has_offloaded_games
@@ -133,6 +136,7 @@ class SecondPaths:
             self._by_first.setdefault(slot.path, set()).add(path)
             self._mark(slot)
             record = next(filter(entry.holds, self._query.claimed_versions(entry.key)), None)
+            record = record or self._changed_version(entry)
             if record is not None:
                 self._watch(path, self._second_file(path, entry, record.size, record.is_jsonl))
             elif entry.contents and not entry.is_link:
@@ -141,7 +145,9 @@ class SecondPaths:
 
     async def checking(self, slot: Slot, rule: DeliverRule, entry: Entry | None) -> None:
         """Handle the check of a slot of games. Call this before anything changes at its path."""
-        left = [] if entry is None or rule.once else left_by_replaced(self._query, entry.key)
+        left = (
+            left_by_replaced(self._query, entry.key) if entry is not None and rule.makes_second_paths else []
+        )
         for record in left:
             path = second_path(slot.path, record)
             if was_delivered(record, entry) and path not in self._planner.entries:
@@ -162,8 +168,9 @@ class SecondPaths:
             if slot is not None and (slot.path in self._by_first or record.origin == self._name):
                 self._mark(slot)
         self._predecessors = predecessors
-        for slot in list(self._failed):
+        for slot in [*self._failed, *self._postponed]:
             self._mark(slot)
+        self._postponed = {}
         if self._searches:
             self._searches_are_due = True
             self._wake.set()
@@ -244,15 +251,46 @@ class SecondPaths:
             return
         if (ours := self._own_file(slot)) is not None:
             await self._doubles.make_way(ours)
-        wanted = {} if rule.once else self._wanted(slot)
-        wall = self._query.wall(trio.current_time())
+        wanted = self._wanted(slot) if rule.makes_second_paths else {}
         for path in sorted(self._by_first.get(slot.path, set()) - wanted.keys()):
-            entry = self._planner.entries.get(path)
-            if entry is None or not outlives_replica(self._query, entry, wall):
-                await self._remove(path, "its version has ended, or is gone")
+            if rule.second_paths:
+                await self._remove_if_ended(slot, path)
+            else:
+                await self._remove_unless_last_copy(slot, path)
         for path, record in wanted.items():
             if not self._is_at_first_path(slot, record):
                 await self._deliver(slot, rule, path, record)
+
+    async def _remove_if_ended(self, slot: Slot, path: str) -> None:
+        """Remove a second path whose version we no longer hold, unless programs are to go on reading it."""
+        entry = self._planner.entries.get(path)
+        if entry is not None and outlives_replica(self._query, entry, self._query.wall(trio.current_time())):
+            return
+        is_changed = entry is not None and self._changed_version(entry) is not None
+        if is_changed and await self._thread.call(partial(_has_data, self._files.folder / path)):
+            self._postponed[slot] = None
+            return
+        await self._remove(path, "its version has ended, or is gone")
+
+    def _changed_version(self, entry: Entry) -> Record | None:
+        """Return the version behind a symlink, if a program has written to it and it awaits its repair."""
+        store = self._engine.store
+        changed = (*store.awaiting_repair(), *store.changed_predecessors()) if entry.is_link else ()
+        for record in changed:
+            if record.key == entry.key and entry.holds(record) and not self._query.end_of_version(record):
+                return record
+        return None
+
+    async def _remove_unless_last_copy(self, slot: Slot, path: str) -> None:
+        """Apply `second_paths: false`. A copy may have outlived this node's data folder, and all replicas."""
+        entry = self._planner.entries.get(path)
+        if entry is None or not is_last_copy(self._query, entry, self._query.wall(trio.current_time())):
+            await self._remove(path, "its rule has `second_paths: false`")
+            return
+        self._postponed[slot] = None
+        if path not in self._last_copies:
+            self._last_copies.add(path)
+            log.warning("%s stays until a node is known to hold its games", self._files.folder / path)
 
     def _wanted(self, slot: Slot) -> dict[str, Record]:
         """Return the versions for the second paths of a slot, each author's latest first."""
@@ -369,3 +407,11 @@ class SecondPaths:
         if await self._thread.call(partial(self._files.remove, path)):
             log.info("%s is removed: %s", self._files.folder / path, why)
         self._report(path, "")
+
+
+def _has_data(link: Path) -> bool:
+    """Return whether a symlink leads to data. If its target was moved, SQLite creates an empty file there."""
+    try:
+        return link.stat().st_size > 0
+    except OSError:
+        return False

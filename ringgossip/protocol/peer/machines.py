@@ -91,6 +91,7 @@ from ringgossip.protocol.replicas.removal.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.guard import Guard
+from ringgossip.protocol.replicas.removal.keep_excess import KeepExcess
 from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
 from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.removal.offload_verification import OffloadVerification
@@ -504,6 +505,7 @@ class Machines:
         self.growing = GrowingFiles(context)
         self.delivery_needs = DeliveryNeeds(context, self.choice, self.growing)
         self.keep: KeepRules = KeepRules(context, self.growing)
+        self.keep_excess = KeepExcess(context, self.keep, self.growing)
         self.guard = Guard(
             context,
             last_checkpoints=self.last_checkpoints,

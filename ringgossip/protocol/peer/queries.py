@@ -118,6 +118,7 @@ class Queries(MemberQueries):
         # Whether an artifact has ended.
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted  # the same as a bool, given only a key
+        self.end_of_version = context.endings.end_of_version  # also of an older one that has ended alone
         self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
         self.is_current_name = m.choice.is_current_name
         self.is_beyond_count = m.retention_rules.is_beyond_count
@@ -418,6 +419,16 @@ class Queries(MemberQueries):
         held_here = [entry_of(record) for record in m.versions.claimed_versions(key)]
         return held_by_others.difference(held_here)
 
+    def is_content_held(self, key: ArtifactKey, root: bytes) -> bool:
+        """Return whether this node or a living member holds a version of an artifact with this content."""
+        m = self._m
+        if any(record.root == root for record in m.versions.claimed_versions(key)):
+            return True
+        return any(
+            version_of(entry)[1] == root and m.placement.live_peers(holders)
+            for entry, holders in m.replica_map.versions_of(key.hash).items()
+        )
+
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
@@ -478,6 +489,7 @@ class Queries(MemberQueries):
             *m.eviction.problems(),
             *m.eviction.notes(now),
             *m.growing.notes(),
+            *m.keep_excess.problems(now),
             *m.backups.problems(),
             *m.extraction.problems(),
             *m.hidden_deletions.problems(),

@@ -15,6 +15,7 @@ from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import NoRoom, Signature, remove, rename_if_free, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.places import OpenFiles, Place, PlaceKind
+from ringgossip.storage.holdings.changed_predecessors import ChangedPredecessors
 from ringgossip.storage.holdings.links import Links
 from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import PlaceTable, is_database
@@ -45,7 +46,8 @@ class Copies:
         self.manifests = ManifestCache(index, layout.index)
         self.old_folders = OldFolders(layout, index, on_problem)
         self.links = Links(table=table, layout=layout)
-        self.written = WrittenReplicas(table=table, layout=layout)
+        self.changed_predecessors = ChangedPredecessors()
+        self.written = WrittenReplicas(table=table, layout=layout, changed=self.changed_predecessors)
         self.renaming = RLock()  # Held while we rename a place, so that `inspect` does not report it.
         # Called before a place's file is deleted; returns True if it took the file for reuse instead.
         self.reuse: Callable[[Place], bool] = lambda _: False

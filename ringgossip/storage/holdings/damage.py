@@ -1,7 +1,8 @@
 """Handle places whose bytes are wrong.
 
 Such a place is lost (`lose`), and so are its deltas. A replica stays at its path, as `damaged`, until a
-download replaces it; the download copies the chunks that are still good.
+download replaces it; the download copies the chunks that are still good. So does the file of a replaced
+machine (`changed_predecessors.py`).
 """
 
 import os
@@ -18,6 +19,7 @@ from ringgossip._base.log import log
 from ringgossip._base.paths import is_dir
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove, store_error
 from ringgossip.storage.files.folders import remove_all
@@ -58,6 +60,7 @@ class Damage:
         self._table = table
         self._copies = copies
         self._on_lost = on_lost
+        self._predecessors = copies.changed_predecessors
         self._lock = RLock()
         self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
         self._written: dict[ArtifactKey, float] = {}  # when a program last wrote to each database
@@ -78,7 +81,7 @@ class Damage:
                 if gone is not place or by_user:
                     self._copies.delete(gone)
                 for record in records:
-                    if self.damaged(record.key) != (record, gone):
+                    if self.awaiting_repair(record) is not gone:
                         self._copies.forget(record)
                     self._on_lost(record, reason)
             self._copies.index.call(partial(manifests.drop, root=place.root))
@@ -119,11 +122,8 @@ class Damage:
         elif record is not None and _was_written(record, place):
             with self._lock:
                 put_newest(self._written, record.key, monotonic(), _MAX_WRITTEN)
-        if record is not None and place.kind is PlaceKind.REPLICA:
-            with self._lock:
-                self._damaged[record.key] = record, place
-            row = replace(self._copies.row(record, place), signature=Signature(DAMAGED_SIZE, 0, 0, 0))
-            self._copies.tidy(partial(tables.put_holding, row=row))
+        if record is not None and (place.kind is PlaceKind.REPLICA or self._is_of_replaced(record, place)):
+            self._await_repair(record, place)
             return "it stays in place until it is repaired from a peer"
         try:
             if record is None and place.kind is PlaceKind.CLONE:
@@ -135,6 +135,25 @@ class Damage:
             return f"moved to {self._copies.layout.set_aside(place.path, slot)}"
         except OSError as problem:
             return str(store_error(problem, "it could not be moved aside"))
+
+    def _is_of_replaced(self, record: Record, place: Place) -> bool:
+        """Return whether this is a kept file of games whose name another data folder has published since."""
+        if place.kind is not PlaceKind.KEPT or record not in place.predecessors:
+            return False
+        others = [held for other in self._table.versions(record.key) for held in list(other.records)]
+        if (damaged := self.damaged(record.key)) is not None:
+            others.append(damaged[0])
+        later = (other for other in others if other.key == record.key and other.sequence > record.sequence)
+        return KINDS[record.kind].has_games and any(other.store != record.store for other in later)
+
+    def _await_repair(self, record: Record, place: Place) -> None:
+        if place.kind is PlaceKind.REPLICA:
+            with self._lock:
+                self._damaged[record.key] = record, place
+        else:
+            self._predecessors.add(record, place)
+        row = replace(self._copies.row(record, place), signature=Signature(DAMAGED_SIZE, 0, 0, 0))
+        self._copies.tidy(partial(tables.put_holding, row=row))
 
     def _is_replaceable(self, record: Record, place: Place) -> bool:
         """Return whether a later damaged copy may overwrite this one in damaged/."""
@@ -149,8 +168,7 @@ class Damage:
 
     def clear_slot(self, repair: Record) -> bool:
         """Delete the copy in damaged/ that this download will overwrite; return whether there was one."""
-        damaged = self.damaged(repair.key)
-        if damaged is None or damaged_slot(damaged[0], repair) is None:
+        if not any(damaged_slot(damaged, repair) for damaged in self.all_of(repair.key)):
             return False
         try:
             self._copies.layout.damaged_slot(repair.key).unlink()
@@ -168,10 +186,24 @@ class Damage:
         with self._lock:
             return self._damaged.get(key)
 
+    def all_of(self, key: ArtifactKey) -> dict[Record, Place]:
+        """Return the replica and the predecessors of an artifact that await their repair."""
+        damaged = self.damaged(key)
+        return self._predecessors.of(key) | ({} if damaged is None else {damaged[0]: damaged[1]})
+
+    def awaiting_repair(self, record: Record) -> Place | None:
+        """Return the changed file of this version, if it is still at its path."""
+        return self.all_of(record.key).get(record)
+
+    def changed_predecessors(self) -> dict[Record, Path]:
+        """Return the predecessors that await their repair, with their paths."""
+        return {record: place.path for record, place in self._predecessors.all().items()}
+
     def damaged_paths(self) -> set[Path]:
-        """Return the paths of all replicas that await their repair."""
+        """Return the paths of all files that await their repair."""
         with self._lock:
-            return {place.path for _, place in self._damaged.values()}
+            replicas = {place.path for _, place in self._damaged.values()}
+        return replicas.union(self.changed_predecessors().values())
 
     def damaged_records(self) -> list[Record]:
         """Return the versions whose replicas await their repair."""
@@ -181,18 +213,19 @@ class Damage:
     def give_up_repair(self, record: Record, keep: bool) -> None:
         """Delete a damaged replica, or with `keep` move it to damaged/. Raises `OSError`."""
         with self._copies.renaming:
-            found = self.damaged(record.key)
-            if found is None or found[0] != record:
+            place = self.awaiting_repair(record)
+            if place is None:
                 return
-            place = found[1]
             if place.listing is not None:
                 self._copies.old_folders.remove(place.path, place.listing, damaged=keep)
             elif os.path.lexists(place.path):
                 self._copies.written.watch_if_written(record, place)
                 sqlite_files.remove_journals(self._copies.journals(record, place.path))
                 (self._copies.layout.set_aside if keep or is_dir(place.path) else remove)(place.path)
-            with self._lock:
-                self._damaged.pop(record.key, None)
+            if place.kind is PlaceKind.REPLICA:
+                with self._lock:
+                    self._damaged.pop(record.key, None)
+            self._predecessors.discard(record)
         self._copies.forget(record)
 
     def repaired(self, record: Record) -> None:

@@ -36,6 +36,7 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.disk import remove, sync_folder
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings.changed_predecessors import ChangedPredecessors
 from ringgossip.storage.holdings.known_lines import KnownLines
 from ringgossip.storage.holdings.table import PlaceTable
 from ringgossip.storage.layout import Layout
@@ -74,8 +75,9 @@ class _Watched(msgspec.Struct):
 class WrittenReplicas:
     """The watched files of one store. Thread-safe. Methods block and raise `OSError`, unless noted."""
 
-    def __init__(self, *, table: PlaceTable, layout: Layout) -> None:
+    def __init__(self, *, table: PlaceTable, layout: Layout, changed: ChangedPredecessors) -> None:
         self._table = table
+        self._changed = changed
         self._layout = layout
         self._top = layout.data / "written"
         self._rescued_top = layout.rescued / "lines"
@@ -255,8 +257,11 @@ class WrittenReplicas:
         """Return whether the file still has a name in `replicas/`, through which it can be opened."""
         if any(place.signature.inode == watched.inode for place in self._table.versions(watched.key)):
             return True
-        with suppress(FileNotFoundError, NotADirectoryError):
-            return self._layout.replica_path(*watched.key).lstat().st_ino == watched.inode
+        predecessors = (place.path for place in self._changed.of(watched.key).values())
+        for path in (self._layout.replica_path(*watched.key), *predecessors):
+            with suppress(FileNotFoundError, NotADirectoryError):
+                if path.lstat().st_ino == watched.inode:
+                    return True
         return False
 
     def _is_closed(self, link: Path) -> bool:

@@ -139,7 +139,7 @@ class ReplicaNames:
         was_untouched = visible is not None and visible.has_own_ctime()
         previous = None
         in_wal_mode = False
-        if not is_late and is_newest(self._holdings, record):
+        if (not is_late and is_newest(self._holdings, record)) or self._repairs_own_earlier(record):
             kind = PlaceKind.REPLICA
             header = read_header(path) if is_database(record) else b""
             in_wal_mode = self._holdings.links.stays_in_wal_mode(record.key, record.size, header)
@@ -149,6 +149,7 @@ class ReplicaNames:
         else:
             kind = PlaceKind.KEPT
             path = self._layout.replica_path(*record.key, kept=record.sequence)
+            self._set_aside_predecessors(record, path)
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
         assert signature is not None
         self._clear_journals(record, path, in_wal_mode)
@@ -164,6 +165,42 @@ class ReplicaNames:
             return Renamed(Place(kind, path, found, record.root, record.chunk_size).unverified(), previous)
         place = Place(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
         return Renamed(place.with_changed_header() if in_wal_mode else place, previous)
+
+    def _repairs_own_earlier(self, record: Record) -> bool:
+        """Return whether a download replaces a changed replica that only a version of our own has passed.
+
+        We have replaced a machine of our name. Its file is at the replica's path, where a second path leads.
+        """
+        damaged = self._holdings.damage.damaged(record.key)
+        if damaged is None or damaged[0] != record:
+            return False
+        return not is_newest(self._holdings, record)
+
+    def _set_aside_predecessors(self, record: Record, path: Path) -> None:
+        """Move to damaged/ the changed predecessors that a download repairs, or whose path it needs."""
+        copies = self._holdings.copies
+        for changed, place in copies.changed_predecessors.of(record.key).items():
+            slot = damaged_slot(changed, record)
+            if slot is None and place.path != path:
+                continue
+            if os.path.lexists(place.path):
+                copies.written.watch_if_written(changed, place)
+                self._keep_changed(place.path, changed, record, in_place=place.path == path)
+                remove_journals(copies.journals(changed, place.path))
+            copies.changed_predecessors.discard(changed)
+            if changed != record:
+                copies.forget(changed)
+
+    def _keep_changed(self, path: Path, changed: Record, replacement: Record, *, in_place: bool) -> None:
+        """Put a changed file into damaged/. It overwrites another only if its replacement has its data."""
+        mode = path.lstat().st_mode
+        # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
+        slot = None if stat.S_ISDIR(mode) else damaged_slot(changed, replacement)
+        moved = self._layout.set_aside(path, slot, in_place=in_place)
+        if slot is not None:
+            self._changed.keep_if_needed(moved, changed, replacement)
+        elif is_database(replacement) and stat.S_ISREG(mode):
+            self._changed.mark_for_reporting(moved, changed, replacement)
 
     def _clear_journals(self, record: Record, path: Path, in_wal_mode: bool) -> None:
         journals = self._holdings.copies.journals(record, path)
@@ -210,13 +247,7 @@ class ReplicaNames:
         damaged = self._holdings.damage.damaged(record.key)
         if damaged is not None:
             self._holdings.copies.written.watch_if_written(*damaged)
-            # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
-            slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
-            moved = self._layout.set_aside(path, slot, in_place=True)
-            if slot is not None:
-                self._changed.keep_if_needed(moved, damaged[0], record)
-            elif is_database(record) and stat.S_ISREG(found.st_mode):
-                self._changed.mark_for_reporting(moved, damaged[0], record)
+            self._keep_changed(path, damaged[0], record, in_place=True)
         elif partial is None or found.st_ino != self._identical_inode(record, partial):
             moved = self._layout.set_aside(path, in_place=True)
             self._on_problem(f"{path} was unknown to the index: moved to {moved}")

@@ -134,8 +134,8 @@ class Reuse:
             *self._holdings.table.versions(record.key)[:_VERSIONS],
             *self._holdings.table.places(record.root),
         ]
-        if (damaged := self._holdings.damage.damaged(record.key)) is not None:
-            candidates.append(damaged[1])  # Every copied chunk is hashed, so the good ones can be used.
+        # Every copied chunk is hashed, so the good ones of a damaged file can be used.
+        candidates += self._holdings.damage.all_of(record.key).values()
         for place in candidates:
             if not missing:
                 break

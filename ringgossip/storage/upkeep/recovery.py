@@ -143,9 +143,7 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
         _quarantine(holdings, row, by_path, on_problem)
         if row.place == PlaceKind.USER and is_given_up(row.record, row.path):
             holdings.copies.tidy(partial(_evict, record=row.record))
-    holdings.copies.forget_rows(
-        row.record for row in lost if row.record not in (holdings.damage.damaged(row.record.key) or ())
-    )
+    holdings.copies.forget_rows(row.record for row in lost if not holdings.damage.awaiting_repair(row.record))
     history = _drop_superseded(holdings, rows)
     restore_private_copies(holdings, by_path.values())
     _open_delta_bases(holdings, by_path.values())

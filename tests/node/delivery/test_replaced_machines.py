@@ -2,7 +2,6 @@
 
 import shutil
 import sqlite3
-from collections import Counter
 from contextlib import closing
 from unittest.mock import patch
 
@@ -13,46 +12,11 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import INTERVAL
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, play
+from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose, replace_player
 from tests.helpers.virtual.scenarios import on, problems
 from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.slow
-
-GAMES = {"kind": "games"}
-READER = {"role": "training", "deliver": [GAMES]}
-OLD = [f"old-{number}" for number in range(30)]
-each_format = pytest.mark.parametrize("name", ["s.db", "s.jsonl"])
-
-
-async def finds(machine, *expected):
-    """Wait until a machine's programs find these games once each, and see that it stays so."""
-
-    def is_right():
-        try:
-            return games(machine) == Counter(expected)
-        except (OSError, sqlite3.Error):
-            return False  # A link is about to be changed.
-
-    with trio.move_on_after(40):
-        while not is_right():
-            await trio.sleep(0.5)
-    await trio.sleep(6)
-    assert games(machine) == Counter(expected), files(machine)
-
-
-async def lose(machine, *, keeps_files=False):
-    await machine.stop()
-    shutil.rmtree(machine.data)
-    if not keeps_files:
-        shutil.rmtree(machine.work)
-
-
-async def replace_player(start, player, reader, name):
-    play(player, name, *OLD)
-    await finds(reader, *OLD)
-    await lose(player)
-    play(player, name, "new")
-    await start(player)
 
 
 def delete_games(path, *deleted):
@@ -392,3 +356,112 @@ async def test_trainer_that_was_replaced_before_the_upgrade_gets_no_games_of_its
     await start(b)
     await trio.sleep(20)
     assert files(b) == ["all.db"]
+
+
+# --- second_paths: false --------------------------------------------------------------------------
+
+WITHOUT = {"second_paths": False}
+
+
+async def switch_off(start, machine):
+    await machine.stop(cleanly=True)
+    machine.settings["deliver"] = [rule | WITHOUT for rule in machine.settings["deliver"]]
+    await start(machine)
+
+
+@on(a=READER | {"deliver": [GAMES | WITHOUT]}, b=TRAINER | {"deliver": [GAMES | WITHOUT]})
+async def test_rule_without_second_paths_delivers_only_the_new_file(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, "new")
+    await finds(b, "new")
+
+
+@pytest.mark.parametrize("link", [True, False])
+def test_switching_second_paths_off_removes_them(tmp_path, link):
+    @on(a=READER | {"deliver": [GAMES | {"link": link}]}, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        await replace_player(start, b, a, "s.db")
+        await finds(a, *OLD, "new")
+        await switch_off(start, a)
+        await finds(a, "new")
+        assert (a.data / "replicas/games/b/s.db@1").exists()
+
+    story(tmp_path)
+
+
+@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER)
+async def test_switching_second_paths_off_spares_a_changed_copy(start, a, b):
+    await replace_player(start, b, a, "s.jsonl")
+    await finds(a, *OLD, "new")
+    play(a, next(name for name in files(a) if "earlier" in name), "mine")
+    await switch_off(start, a)
+    await finds(a, *OLD, "mine", "new")
+
+
+@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER | {"copies": 0})
+async def test_switching_second_paths_off_spares_the_last_copy(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await lose(a, keeps_files=True)
+    await start(a)
+    await switch_off(start, a)
+    await trio.sleep(20)
+    await finds(a, *OLD, "new")
+
+
+# --- what `status` names --------------------------------------------------------------------------
+
+
+@each_format
+def test_status_names_the_games_that_a_restored_player_has_lost(tmp_path, name):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        snapshots = {folder: shutil.copytree(folder, f"{folder}.snapshot") for folder in (b.data, b.work)}
+        await start(b)
+        play(b, name, "later")
+        await finds(a, *OLD, "later")
+        await lose(b)
+        for folder, snapshot in snapshots.items():
+            shutil.copytree(snapshot, folder)
+        await start(b)
+        play(b, name, "new")
+        await finds(a, *OLD, "new")
+        await trio.sleep(2 * INTERVAL)
+        [note] = (found for found in a.peer.status()["problems"] if found["code"] == "games_hidden")
+        assert f"wait games {name} --origin b --version 2" in note["remedy"]
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize(("newest", "is_exceeded"), [(2, True), (3, False)])
+def test_status_names_the_games_of_our_name_that_exceed_keep(tmp_path, newest, is_exceeded):
+    @on(a=TRAINER, b=TRAINER | {"keep": [{"kind": "games", "newest": newest}]})
+    async def story(start, a, b):
+        for job in range(3):
+            play(b, f"job-{job}.db", job)
+        await finds(a, "0", "1", "2")
+        assert "own_name_exceeds_keep" not in problems(b)
+        await lose(b)
+        await start(b)
+        await finds(b, "0", "1", "2")
+        assert ("own_name_exceeds_keep" in problems(b)) == is_exceeded
+
+    story(tmp_path)
+
+
+@on(
+    a=READER | ONE_COPY | {"keep": [{"kind": "games", "newest": 1}]},
+    b=PLAIN_PLAYER | ONE_COPY,
+    c=READER | ONE_COPY,
+)
+async def test_status_names_the_growing_files_that_exceed_keep_until_they_go(start, a, b, c):
+    for name in ("first.jsonl", "second.jsonl"):
+        for game in range(2):
+            play(b, name, f"{name}-{game}")
+            await until_async(lambda: f"{name}-{game}" in games(a))  # noqa: B023
+    assert "games/b/first.jsonl" in problems(a)["growing_files_kept"]
+    await trio.sleep(800)
+    assert files(a) == ["b/second.jsonl"] and "growing_files_kept" not in problems(a)

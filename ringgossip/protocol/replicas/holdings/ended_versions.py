@@ -85,6 +85,17 @@ class EndedVersions:
             return Unlisted.WITHDRAWN
         return ""
 
+    def end_of_version(self, record: Record) -> Unlisted:
+        """Return how a version of games has ended, with its name or alone. We need not hold it."""
+        newest = self._catalog.get(record.key) or record
+        if unlisted := self._catalog.unlisted(newest):
+            return unlisted
+        if record.sequence <= newest.life.since:
+            return Unlisted.WITHDRAWN
+        if self.is_expired_earlier_file(record):
+            return Unlisted.EXPIRED
+        return Unlisted.NO
+
     def is_withdrawn_or_expired(self, record: Record) -> bool:
         """Return whether a version has ended in a way that shows that its data is no longer wanted.
 

@@ -288,6 +288,20 @@ class KeepRules:
             return ""
         return windows.held.reason(record)
 
+    def exceeding(self) -> list[Record]:
+        """Return the copies here that exceed the rules."""
+        return [record for windows in self._windows.values() for record in windows.held.beyond]
+
+    def count_exceeding(self) -> int:
+        """Return how many copies here exceed the rules."""
+        return sum(len(windows.held.beyond) for windows in self._windows.values())
+
+    def has_room_for(self, kind: str, exempt: Iterable[Record]) -> bool:
+        """Return whether these exempt copies fit into the limits, beside those that the rules keep."""
+        windows = self._windows.get(kind)
+        versions = [Dated.of(record, record.life.published_at or self._wall_ms) for record in exempt]
+        return windows is None or windows.held.has_room_for(versions)
+
     def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
         """Return whether the rules of a kind would not keep all of `records`."""
         keep_rules = self._keep_rules_of(kind)
