@@ -41,7 +41,8 @@ class Folder(NamedTuple):
     # Its metadata allows for shards that are not here: they are on other machines, or still being copied.
     may_lack_shards: bool = False
     newest_has_checkpoint_format: bool = True  # False if its newest file is a log, for example.
-    was_touched: bool = False  # Its last change only gave files new times, by `touch`.
+    # The files that its last change gave a new mtime, each with whether its times suggest a `touch`.
+    new_mtimes: Mapping[str, bool] = {}
 
 
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:

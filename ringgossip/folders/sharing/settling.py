@@ -157,6 +157,7 @@ class Marks:
     closed: Collection[str] = ()  # the files in doubt that have no writer
     being_written: Collection[str] = ()  # the unpublished files that have a writer
     touched: Collection[str] = ()  # the published files whose new mtime is from a `touch`, not from a write
+    written: Collection[str] = ()  # those that an event has just shown to be written
     forms: Mapping[str, Form] = {}  # for `early.py`: the formats of closed files that may not need to settle
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
@@ -422,6 +423,8 @@ class Settling:
             seen.scans = 0
             seen.is_original &= seen.file_id == self.scanner.file_id(name, signature)
             seen.file_id = None
+        if name in self.scanner.written and seen.done != signature:
+            seen.is_original = False  # With coarse file times, a write after a touch changes no signature.
         if seen.file_id is None:
             seen.file_id = self.scanner.file_id(name, signature)
         seen.last_found = now

@@ -1,7 +1,7 @@
 """Report the paths that programs change below a shared folder (inotify(7)).
 
-An event only says where to check, and decides nothing. Events miss writes through a mapping, through a hard
-link in another folder, and by other machines, so their users also poll.
+An event says where to check, and whether a file was written or only touched. Events miss writes through a
+mapping, through a hard link in another folder, and by other machines, so their users also poll.
 """
 
 import errno
@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.log import log
+from ringgossip.folders.sharing.touches import Touches
 from ringgossip.storage.files import inotify
 
 SAVES: Final = inotify.CLOSE_WRITE | inotify.MOVED_TO
@@ -28,6 +29,7 @@ CHANGES: Final = (
     | inotify.DELETE
     | inotify.MOVE_SELF
 )
+_WRITES: Final = inotify.MODIFY | inotify.CREATE | inotify.MOVED_TO
 
 _READ_INTERVAL: Final = 0.05  # A program that writes all the time must not keep the event loop busy.
 _READ_BYTES: Final = 1 << 18
@@ -71,7 +73,10 @@ class FolderEvents:
 
     def __init__(self, mask: int, budget: WatchBudget | None = None) -> None:
         self.listeners: list[Callable[[str, bool], None]] = []  # get a path, and whether it was just saved
+        self._reported_mask = mask | inotify.IGNORED  # The kernel sends that unasked when a watch ends.
         self._mask = mask
+        self._touches: list[Touches] = []
+        self._only_for_touches: frozenset[str] = frozenset()  # folders whose events no listener gets
         self._budget = budget or WatchBudget()
         self._budget.users.append(self)
         self._fd: int | None = None
@@ -93,6 +98,11 @@ class FolderEvents:
         except OSError as error:
             self._warn(top, error)
 
+    def add_touches(self, touches: Touches) -> None:
+        """Pass writes and new attributes on to `touches`. Call this before any folder is watched."""
+        self._touches.append(touches)
+        self._mask |= _WRITES | inotify.ATTRIB
+
     def close(self) -> None:
         with self._closing:
             if self._fd is not None:
@@ -104,7 +114,7 @@ class FolderEvents:
         try:
             while self._fd is not None:
                 await trio.lowlevel.wait_readable(self._fd)
-                self._read()
+                self.read()
                 await trio.sleep(_READ_INTERVAL)
         finally:
             self.close()
@@ -115,7 +125,7 @@ class FolderEvents:
 
     def take(self) -> Reported:
         """Return what was reported since the last call."""
-        self._read()
+        self.read()
         reported = Reported(self._paths, self._has_gaps)
         self.discard()
         return reported
@@ -123,7 +133,8 @@ class FolderEvents:
     def discard(self) -> None:
         self._paths, self._has_gaps = {}, False
 
-    def _read(self) -> None:
+    def read(self) -> None:
+        """Handle the events that the kernel has queued."""
         try:
             data = b"" if self._fd is None else os.read(self._fd, _READ_BYTES)
         except BlockingIOError:
@@ -133,11 +144,24 @@ class FolderEvents:
             masks[descriptor, name] = mask | masks.get((descriptor, name), 0)
         for (descriptor, name), mask in masks.items():
             if mask & inotify.OVERFLOW or len(self._paths) >= _MAX_PATHS:
-                self._has_gaps = True
-                self._report("", is_save=False)
+                self._on_events_lost()
             elif (folder := self._folders.get(descriptor)) is not None:
-                path = f"{folder}/{os.fsdecode(name)}".strip("/")
-                self._report(path, is_save=bool(mask & SAVES))
+                self._on_event(folder, f"{folder}/{os.fsdecode(name)}".strip("/"), mask)
+
+    def _on_events_lost(self) -> None:
+        self._has_gaps = True
+        self._report("", is_save=False)
+        for touches in self._touches:
+            touches.on_events_lost()
+
+    def _on_event(self, folder: str, path: str, mask: int) -> None:
+        for touches in self._touches:
+            if mask & _WRITES:
+                touches.on_write(path)
+            elif mask & inotify.ATTRIB:
+                touches.on_new_attributes(path)
+        if mask & self._reported_mask and folder not in self._only_for_touches:
+            self._report(path, is_save=bool(mask & SAVES))
 
     def _report(self, path: str, *, is_save: bool) -> None:
         self._paths[path] = None
@@ -185,8 +209,10 @@ class FolderEvents:
             self.unwatch(next(iter(self._descriptors)))
         return self.watch(top, folder)
 
-    def watch_only(self, top: Path, folders: list[str]) -> None:
-        """Watch these folders as they are now, and no others."""
+    def watch_only(self, top: Path, reported: list[str], for_touches: Iterable[str] = ()) -> None:
+        """Watch these folders as they are now, and no others. Listeners get only the `reported` ones."""
+        self._only_for_touches = frozenset(for_touches).difference(reported)
+        folders = [*reported, *sorted(self._only_for_touches)]
         for folder in self._descriptors.keys() - set(folders):
             self.unwatch(folder)
         for folder in folders:

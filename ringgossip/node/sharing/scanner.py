@@ -7,6 +7,7 @@ early is read once two scans have found it the same, and it has no writer.
 """
 
 from collections.abc import Iterable, Mapping
+from heapq import nlargest
 from itertools import islice
 from posixpath import basename, dirname
 from typing import Final
@@ -54,6 +55,7 @@ class Scanner(Marks):
         # listing never sees a change, so the next scan has to examine them unprompted.
         self.vanished: list[str] = []
         self.active_folders: list[str] = []  # where models were last saved, the latest first
+        self.new_mtimes: dict[str, dict[str, bool]] = {}  # of the last scan; see `Touches.on_scan`
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
@@ -133,20 +135,32 @@ class Scanner(Marks):
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
 
     def _note_touches(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
-        """Find the files that were touched since the last scan. Call this before they are read."""
+        """Note whether the times of the changed files suggest a `touch`. Call this before they are read."""
         if KINDS[self._share.kind].live:
             return  # Equal bytes never make a version of those.
         originals = (name for name in found if name in known and known[name].is_original)
         changed = (name for name in originals if known[name].signature != found[name])
-        self.touched = set(filter(self._was_touched, changed))
+        self.new_mtimes = {name: self._new_mtimes(name) for name in changed}
 
-    def _was_touched(self, name: str) -> bool:
+    def _new_mtimes(self, name: str) -> dict[str, bool]:
         if folder := self.folders.found.get(name):
-            return folder.was_touched
+            return {folder.name + path: looks_touched for path, looks_touched in folder.new_mtimes.items()}
         try:
-            return was_touched(self.top / name, (self.top / name).stat())
+            return {name: was_touched(self.top / name, (self.top / name).stat())}
         except OSError:
-            return False
+            return {name: False}
+
+    def latest_folders(self, found: Mapping[str, Signature], count: int) -> list[str]:
+        """Return the subfolders with the most recently modified files of a scan, the latest first."""
+        latest: dict[str, int] = {}
+        for name, signature in found.items():
+            modified = self.modified(name, signature)
+            for path in self.paths_of(name):
+                folder = path.rpartition("/")[0]
+                if modified >= latest.get(folder, modified):
+                    latest[folder] = modified
+        latest.pop("", None)
+        return nlargest(count, latest, key=latest.__getitem__)
 
     def _note_candidates(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         unpublished = (name for name in found if name in known and known[name].done != found[name])

@@ -25,12 +25,18 @@ _MAX_SCAN_DUTY: Final = (
     0.1  # Scanning 100,000 files is slow, so spend at most this fraction of the time on it.
 )
 _MAX_RETRIED: Final = 32  # skipped files that each scan examines again, because the cause may lie elsewhere
+_MAX_FOLDERS_FOR_TOUCHES: Final = 32  # Each takes an inotify watch, and a system call in each scan.
 
 
 def needs_whole_scans(share: ShareFolder, entries: Iterable[ShareFolder]) -> bool:
     """Return whether an entry cannot use a kept listing. A pointer waits for all entries of its folder."""
     has_pointers = any(entry.after and entry.folder == share.folder for entry in entries)
     return share.mirror or share.has_folders or has_pointers
+
+
+def judges_touches(share: ShareFolder) -> bool:
+    """Return whether it matters if a file was written or touched. Equal bytes make no version of a log."""
+    return not KINDS[share.kind].live
 
 
 @dataclass(slots=True)
@@ -46,15 +52,17 @@ class Scan:
 
 
 class WholeScans:
-    """Lists the whole folder each time. Events only report saves in the folders where the last ones were."""
+    """Lists the whole folder each time. Events only cover the folders where the last saves were."""
 
     def __init__(self, attempts: Attempts, departures: Departures) -> None:
         self.events = FolderEvents(SAVES)
         self._attempts = attempts
         self._departures = departures
+        self._judges_touches = judges_touches(attempts.share)
+        self._latest_folders: list[str] = []
 
     def start(self, nursery: trio.Nursery) -> None:
-        if self._attempts.share.finishes_early:
+        if self._attempts.share.finishes_early or self._judges_touches:
             self.events.open(self._attempts.share.folder)
             nursery.start_soon(self.events.run)
 
@@ -72,11 +80,13 @@ class WholeScans:
         """Blocks. It times itself, or a busy event loop would pause the scans for ten times as long."""
         share, scanner = self._attempts.share, self._attempts.scanner
         began, scan = clock.monotonic(), Scan()
-        self.events.watch_only(share.folder, ["", *scanner.active_folders])
+        self.events.watch_only(share.folder, ["", *scanner.active_folders], self._latest_folders)
         try:
             scan.found, scan.skipped = scanner.scan(self._attempts.settling.seen)
         except (OSError, RuntimeError) as error:
             scan.error = error
+        if self._judges_touches:
+            self._latest_folders = scanner.latest_folders(scan.found, _MAX_FOLDERS_FOR_TOUCHES)
         if _follows_departures(share):  # also after an error: the whole folder may have been moved
             self._departures.scanned(scan.found)
         scan.cooldown = (clock.monotonic() - began) / _MAX_SCAN_DUTY

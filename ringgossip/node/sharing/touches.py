@@ -1,4 +1,4 @@
-"""Tell a `touch` from a write of the same bytes. Only the write takes a name back from another trainer.
+"""Recognise a `touch` by a file's times, where no event shows it (`folders/sharing/touches.py`).
 
 A touch sets a file's access, modification and change times to the present (utimensat(2)), whereas a write
 leaves the access time alone. The times show only the last event: a read may hide a touch, which then looks

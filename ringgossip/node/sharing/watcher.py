@@ -35,6 +35,7 @@ from ringgossip.folders.sharing.folders import (
 )
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import note_targets
+from ringgossip.folders.sharing.touches import Touches
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -47,7 +48,7 @@ from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
-from ringgossip.node.sharing.scans import PartialScans, Scan, WholeScans
+from ringgossip.node.sharing.scans import PartialScans, Scan, WholeScans, judges_touches
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
 from ringgossip.node.sharing.tree import Tree
@@ -138,6 +139,9 @@ class SharedFolder:
         if renames is not None:
             renames.add_entry(self.settling)
         self._scans.events.listeners.append(self._on_event)
+        self._touches = Touches()
+        if judges_touches(share):
+            self._scans.events.add_touches(self._touches)
         self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
         self._has_new_save = False  # since the last scan began
         self._pause = trio.CancelScope()
@@ -186,6 +190,9 @@ class SharedFolder:
     async def _scan(self, *, is_first: bool) -> Scan:
         """Scan the folder, and publish the last games of the files that have left it."""
         scan = await self._scans.scan(is_first=is_first)
+        if judges_touches(self.share):
+            self._scans.events.read()  # The scan may have seen a change whose event is still queued.
+            self.scanner.touched, self.scanner.written = self._touches.on_scan(self.scanner.new_mtimes)
         self._unreadable = list(scan.skipped)
         if scan.error is not None:
             scan.skipped = {"": f"{UNREADABLE_FOLDER}: {reason(scan.error)}"}

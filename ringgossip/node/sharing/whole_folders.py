@@ -162,7 +162,6 @@ class FoundFolders:
         signature = combine_signatures(top, listing, signatures)
         newest = (path for path, file in files.items() if file.mtime == modified)
         is_saving = self._share.mirror and any(_is_saved(top / path) for path in newest)
-        is_touch = self._was_touched(name, top, stats)
         return Folder(
             signature,
             files,
@@ -172,19 +171,19 @@ class FoundFolders:
             spans_machines,
             may_lack_shards,
             is_saving,
-            is_touch,
+            self._new_mtimes(name, top, stats),
         )
 
-    def _was_touched(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> bool:
-        """Return whether all changes since the last scan were touches. A save may end with `touch DONE`."""
+    def _new_mtimes(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> dict[str, bool]:
+        """Return `Folder.new_mtimes`. Each file counts, because a save may end with `touch DONE`."""
         if name not in self.found:
-            return False
+            return {"": False}  # It is new.
         mtimes = {path: file.mtime for path, file in self.found[name].files.items()}
-        return all(
-            was_touched(top / entry.path, stat)
+        return {
+            entry.path: was_touched(top / entry.path, stat)
             for entry, stat in stats.items()
             if entry.is_file and stat.st_mtime_ns != mtimes.get(entry.path)
-        )
+        }
 
 
 def _is_saved(path: Path) -> bool:

@@ -473,6 +473,41 @@ def test_touch_takes_no_name_back_and_a_write_of_the_same_bytes_does(settings, n
     story(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [
+        (WRITER, NAME),
+        (ONLY_MIRROR, NAME),
+        (ONLY_MIRROR, "run/best.bin"),
+        (ONLY_MIRROR, "checkpoint-5/weights.bin"),
+    ],
+    ids=["share", "mirror", "subfolder", "folder"],
+)
+def test_events_decide_where_the_times_mislead(settings, name, tmp_path):
+    @on(a=settings, b=settings, p=READER)
+    async def story(start, a, b, p):
+        await trio.sleep(5)
+        old = await promote(a, p, name=name)
+        time.sleep(0.03)  # until a new file has another time
+        later = await promote(b, p, name=name)
+        await a.stop(cleanly=True)
+        await start(a)
+        await trio.sleep(30)
+
+        path = path_of(a, name)
+        path.touch()
+        os.utime(path, ns=(path.stat().st_mtime_ns + 10**9, path.stat().st_mtime_ns))  # as a later read does
+        await trio.sleep(60)
+        assert has(p, later, name)
+
+        time.sleep(0.03)
+        path.write_bytes(old)
+        path.touch()
+        await until_async(lambda: has(p, old, name))
+
+    story(tmp_path)
+
+
 @on(a=ONLY_MIRROR, b=ONLY_MIRROR, p=READER)
 async def test_touched_marker_does_not_hide_that_its_folder_was_written_again(start, a, b, p):
     weights, marker = "checkpoint-5/weights.bin", "checkpoint-5/DONE"
