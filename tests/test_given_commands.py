@@ -194,6 +194,14 @@ def test_paths_are_quoted_in_advised_flags_and_other_programs() -> None:
     assert not [(place, text) for place, text in messages() if re.search(advice + _UNQUOTED, text)]
 
 
+@pytest.mark.slow
+def test_advised_commands_take_a_name_that_begins_with_a_dash() -> None:
+    with patch(f"{__name__}._COMPUTED", "-COMPUTED"):
+        texts = messages.__wrapped__()
+    takes_name_for_flag = r"ringgossip (wait|versions|rollback) (?!--)(?!\S+ --)\S+ -COMPUTED"
+    assert [(place, text) for place, text in texts if re.search(takes_name_for_flag, text)] == []
+
+
 def test_one_helper_does_all_quoting() -> None:
     sources = (REPOSITORY / "ringgossip").rglob("*.py")
     quoting = [

@@ -13,13 +13,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from ringgossip._base.compat import BaseExceptionGroup
-from ringgossip._base.inherited_signals import reset_inherited_signals
+from ringgossip._base.inherited_signals import reset_sigchld
 from ringgossip.errors import RinggossipError, only_error
 
 if TYPE_CHECKING:
     import click
 
 INTERRUPTED = 130
+OWN_PROCESS = object()  # as the `obj` of click's context: the command is all that this process runs
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -27,10 +28,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is not None:
         return _run(arguments)
     _reopen_closed_streams()
-    reset_inherited_signals()
+    reset_sigchld()
     _escape_unencodable()
     try:
-        return _run(sys.argv[1:])
+        return _run(sys.argv[1:], OWN_PROCESS)
     finally:
         # Skip the garbage collection at interpreter exit: it costs a sixth of a peer's CPU time.
         gc.freeze()
@@ -49,14 +50,14 @@ def _escape_unencodable() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-def _run(arguments: Sequence[str]) -> int:
+def _run(arguments: Sequence[str], process: object = None) -> int:
     import click
 
     from ringgossip.cli.app import app
 
     try:
         try:
-            code = app.main(arguments, prog_name="ringgossip", standalone_mode=False)
+            code = app.main(arguments, prog_name="ringgossip", standalone_mode=False, obj=process)
             sys.stdout.flush()
             return code if isinstance(code, int) else 0
         except BaseExceptionGroup as group:

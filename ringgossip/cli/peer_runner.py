@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.compat import BaseExceptionGroup
+from ringgossip._base.inherited_signals import unblock_signals
 from ringgossip._base.text import quoted
-from ringgossip.cli import last_start
+from ringgossip.cli import OWN_PROCESS, last_start
 from ringgossip.cli.journal import Journal, discard_unwritable, try_write
 from ringgossip.cli.output import print_json, say
 from ringgossip.cli.peer_options import check_shares, narrowed_flags
@@ -108,6 +109,8 @@ def _run(
         return config
 
     context = click.get_current_context()
+    if context.obj is OWN_PROCESS:
+        unblock_signals()
 
     def opened(peer: "Peer") -> None:
         config = peer.config

@@ -73,6 +73,23 @@ def test_standalone_peer_starts_and_stops_despite_inherited_signals(tmp_path: Pa
         peer.kill()
 
 
+RUNS_A_COMMAND = """
+import threading, ringgossip.cli
+sys.argv[1:] = ["--version"]
+thread = threading.Thread(target=lambda: print(ringgossip.cli.main()))
+thread.start(), thread.join()
+print(signal.getsignal(signal.SIGCHLD).name, ringgossip.cli.main())
+[blocked] = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+print(signal.getsignal(signal.SIGCHLD).name, blocked.name)
+"""
+
+
+def test_other_commands_reset_only_sigchld_and_work_in_a_thread(program: Callable[..., Any]) -> None:
+    code, output = program(INHERITED + RUNS_A_COMMAND).end()
+    lines = [line for line in output.splitlines() if not line.startswith("ringgossip")]
+    assert (code, lines) == (0, ["0", "SIG_IGN 0", "SIG_DFL SIGTERM"])
+
+
 @pytest.fixture
 def latin1(tmp_path: Path) -> dict[str, str]:
     """The variables of a Latin-1 locale."""

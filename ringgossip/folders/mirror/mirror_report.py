@@ -112,7 +112,7 @@ class MirrorReport:
             yield problem("deleted_pile_up", text, remedy)
 
     def _remedy(self) -> str:
-        return f"`ringgossip expire {quoted(self._share.folder)}` deletes their last copies"
+        return f"`ringgossip expire {quoted(self._share.folder.absolute())}` deletes their last copies"
 
 
 def _some(names: list[str]) -> str:

@@ -180,7 +180,7 @@ def partial_steps(steps: Steps, wall_time: float, path_of: Callable[[Record], st
 def _advice(step: Step, path_of: Callable[[Record], str]) -> str:
     """Return the advice for a partial step: the command with which the user declares it whole."""
     file = max(step.files, key=lambda file: (bool(path_of(file)), file.size))
-    argv = ["ringgossip", "publish", file.kind, path_of(file) or file.name, "--name", file.name]
+    argv = ["ringgossip", "publish", file.kind, path_of(file) or f"./{file.name}", "--name", file.name]
     command = quoted(*argv, "--meta", f"{WHOLE_STEP}=true")
     where = "" if path_of(file) else f" in the mirrored folder of {file.origin}"
     return (

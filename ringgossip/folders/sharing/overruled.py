@@ -9,7 +9,7 @@ Programs on a trainer load the file that they have saved. After two events, the 
 
 from typing import Final
 
-from ringgossip._base.text import quoted
+from ringgossip._base.text import command_for
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record, publication_of
 from ringgossip.folders.sharing.advice import publish_command
@@ -82,5 +82,5 @@ def overruled(share: ShareFolder, name: str, counting: Record) -> Problem:
         text = f"{path} has a new time, but the same bytes as before, so {version} still counts"
         return problem("leftover_file", text, publish)
     text = f"{path} is unchanged by the rollback to {version}, so programs here do not load that version"
-    wait = quoted("ringgossip", "wait", counting.kind, counting.name)
+    wait = command_for("wait", counting.kind, counting.name)
     return problem("leftover_file", text, f"replace it by a copy of what `{wait}` prints; or, {publish}")
