@@ -3,6 +3,9 @@
 A machine that loses its data folder joins as a new node, and publishes its games again. Equal names prove
 nothing, because all players may write `selfplay.db`, so a node that holds both files compares samples.
 That is still a guess: nothing is deleted or hidden, and the user decides.
+
+A reader may have written to the old file, whose node can no longer repair it. Programs still find that file,
+so it is compared too.
 """
 
 import os
@@ -88,7 +91,7 @@ class ContinuedGames:
         )
 
     def _is_double(self, old: Record, new: ArtifactKey) -> bool:
-        if self._query.visible(old.key) != old:
+        if self._query.visible(old.key) != old and old not in self._changed():
             return False  # It has a later version, which was not compared.
         is_read = self._query.is_current_name(old.key) or old in self._delivered
         return (
@@ -96,6 +99,11 @@ class ContinuedGames:
             and self._query.is_current_name(new)
             and not self._query.is_living(old.origin, trio.current_time())
         )
+
+    def _changed(self) -> list[Record]:
+        """Return the versions whose replicas a program has changed, and that are still at their paths."""
+        changed = self._engine.store.awaiting_repair()
+        return [record for record in changed if self._query.visible(record.key) is None]
 
     async def run(self) -> None:
         """Compare until cancelled."""
@@ -130,7 +138,7 @@ class ContinuedGames:
         return due
 
     def _gone_files(self) -> Iterator[tuple[Record, list[Record]]]:
-        held = self._query.all_visible()
+        held = [*self._query.all_visible(), *self._changed()]
         if rest_after(len(held)):  # Of very many files, leave out the small ones that were written only once.
             held = [record for record in held if record.sequence > 1 or record.size >= SMALL_BYTES]
             del held[:-_MAX_FILES]
@@ -150,15 +158,18 @@ class ContinuedGames:
                 if self._query.visible(new.key) == new:  # Otherwise it was replaced while we read it.
                     self._compared[old].add(new.key)
 
+    def _file_of(self, record: Record) -> Path | None:
+        return self._engine.store.path_of(record) or self._engine.store.changed_file(record)
+
     def _overlap(self, old: Record, new: Record) -> Overlap:
         """Return which samples of `old` are in `new`. Blocks."""
-        old_file = self._engine.store.path_of(old)
-        new_file = self._engine.store.path_of(new)
+        old_file = self._file_of(old)
+        new_file = self._file_of(new)
         if old_file is None or new_file is None:
             return Overlap.NONE
         with suppress(OSError, sqlite3.Error, UnicodeError):
             if not old.is_jsonl:
-                return overlap_of_copies(old_file, new_file)
+                return overlap_of_copies(old_file, new_file, by_common_columns=True)
             if _has_lines(old_file, new_file, old.size):
                 return Overlap.ALL
         return Overlap.NONE

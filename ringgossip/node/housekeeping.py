@@ -193,11 +193,9 @@ def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str
     """
     query = engine.core.query
     is_elsewhere = query.has_copy_that_outlasts_us if is_leaving else query.is_held_elsewhere
-    changed = {
-        record: engine.store.data / "replicas" / record.key.text for record in engine.store.awaiting_repair()
-    }
-    changed |= engine.store.changed_predecessors()
-    paths = (path for record, path in changed.items() if is_database(record) and not is_elsewhere(record))
+    changed = (*engine.store.awaiting_repair(), *engine.store.changed_predecessors())
+    last_copies = (record for record in changed if is_database(record) and not is_elsewhere(record))
+    paths = filter(None, map(engine.store.changed_file, last_copies))
     replaced = engine.store.changed_replicas.last_copies()
     return sorted(str(path) for path in (*paths, *replaced) if is_file(path))
 

@@ -200,6 +200,7 @@ class Store:
         self.discard_unfinished = self._spares.discard
         self.sweep_next = self._scrubber.sweep
         self.awaiting_repair = self._holdings.damage.damaged_records
+        self.changed_file = self._holdings.damage.changed_file
         self.changed_predecessors = self._holdings.damage.changed_predecessors
         self.written_databases = self._holdings.damage.written_databases
         self.written_replicas = self._holdings.copies.written

@@ -195,15 +195,20 @@ class Damage:
         """Return the changed file of this version, if it is still at its path."""
         return self.all_of(record.key).get(record)
 
-    def changed_predecessors(self) -> dict[Record, Path]:
-        """Return the predecessors that await their repair, with their paths."""
-        return {record: place.path for record, place in self._predecessors.all().items()}
+    def changed_file(self, record: Record) -> Path | None:
+        """Return the path of `awaiting_repair`."""
+        place = self.awaiting_repair(record)
+        return None if place is None else place.path
+
+    def changed_predecessors(self) -> list[Record]:
+        """Return the predecessors that await their repair."""
+        return list(self._predecessors.all())
 
     def damaged_paths(self) -> set[Path]:
         """Return the paths of all files that await their repair."""
         with self._lock:
             replicas = {place.path for _, place in self._damaged.values()}
-        return replicas.union(self.changed_predecessors().values())
+        return replicas | {place.path for place in self._predecessors.all().values()}
 
     def damaged_records(self) -> list[Record]:
         """Return the versions whose replicas await their repair."""

@@ -340,10 +340,16 @@ def has_any_game(database: sqlite3.Connection, sample: Sample) -> bool:
     return False
 
 
-def overlap_of_copies(old: Path, new: Path) -> Overlap:
-    """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`."""
+def overlap_of_copies(old: Path, new: Path, *, by_common_columns: bool = False) -> Overlap:
+    """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`.
+
+    With `by_common_columns`, a column that only `old` has is ignored, such as one that a reader has added.
+    """
     with open_copy(old) as earlier, open_copy(new) as later:
         sample = take_sample(earlier, "")
+        if by_common_columns:
+            for table in sample.tables or [sample]:
+                _leave_out_columns(table, _missing_columns(later, table))
         found = overlap(later, sample)
         if found is not Overlap.NONE or (sample.table, sample.key) != ("game_moves", ["rowid"]):
             return found
@@ -482,6 +488,22 @@ def _read(database: Queryable, sample: Sample, key: Sequence[Any]) -> _Game | No
 
 
 # --- comparing ------------------------------------------------------------------------------------
+
+
+def _missing_columns(database: Queryable, sample: Sample) -> set[int]:
+    """Return the positions of the sampled columns whose names the table no longer has."""
+    names = {name.lower() for name, _ in _columns(database, sample.table)}
+    return {position for position, name in enumerate(sample.columns) if name.lower() not in names}
+
+
+def _leave_out_columns(sample: Sample, positions: set[int]) -> None:
+    kept = [position for position in range(len(sample.columns)) if position not in positions]
+    if set(sample.key).issuperset(sample.columns[position] for position in kept):
+        return  # Equal keys alone prove nothing.
+    sample.columns = [sample.columns[position] for position in kept]
+    for game in sample.games or ():
+        game.values = [game.values[position] for position in kept]
+        game.long_values = [kept.index(position) for position in game.long_values if position in kept]
 
 
 def _has_content(sample: Sample, game: _Game) -> bool:
