@@ -11,7 +11,7 @@ Nothing is published for a second path: it shows a version that this node holds 
 import re
 from collections.abc import Iterable
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
@@ -66,21 +66,32 @@ def left_by_replaced(query: Queries, key: ArtifactKey, elsewhere: Iterable[Recor
     return left[::-1]
 
 
-def left_by_restored(query: Queries, key: ArtifactKey) -> list[Record]:
-    """Return the held versions of a name that its author lost when its disk went back to a snapshot.
+class Fork(NamedTuple):
+    """A held version and the next one, which the same data folder published as a new file after a start."""
 
-    They get no second path, because the author's file still has the games from before the snapshot.
+    left: Record
+    successor: Record
+
+    @property
+    def is_known_restore(self) -> bool:
+        """Whether the records show a restore. They do not if the author had heard of `left` first."""
+        return descent(self.left, self.successor) in (Descent.FORKED, Descent.RESTORED)
+
+
+def forks(query: Queries, key: ArtifactKey) -> list[Fork]:
+    """Return the held versions of a name that its author may have lost by going back to a snapshot.
+
+    They get no second path, because the author's file would still have the games from before the snapshot.
     """
     newest = query.record(key)
     if newest is None:
         return []
-    held = (record for record in query.claimed_versions(key) if record != newest)
-    older = sorted(held, key=lambda record: record.sequence)
+    held = sorted(query.claimed_versions(key), key=lambda record: record.sequence)
     return [
-        record
-        for record, successor in pairwise([*older, newest])
-        if record.store == successor.store
-        if descent(record, successor) in (Descent.FORKED, Descent.RESTORED)
+        Fork(record, successor)
+        for record, successor in pairwise(held)
+        if record.store == successor.store and record.life.resumed_at != successor.life.resumed_at
+        if descent(record, successor).is_separate and not record.life.has_offloaded_games
         if record.sequence > newest.life.since and _has_games_to_deliver(record)
     ]
 

@@ -9,6 +9,7 @@ The games that a machine has lost by going back to a snapshot are only named.
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -17,13 +18,13 @@ from ringgossip._base.text import command_for, names_text
 from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import RinggossipError
-from ringgossip.folders.delivery.replaced import left_by_replaced, left_by_restored
+from ringgossip.folders.delivery.replaced import Fork, forks, left_by_replaced
 from ringgossip.kinds import KINDS
+from ringgossip.node.delivery.overlaps import UNREADABLE, games_of
 from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import NOT_COMPARED
 from ringgossip.protocol.requests.answers import VersionsRequest
 
@@ -40,6 +41,7 @@ class HiddenGames:
         # For each name: the entries of its earlier files that only other members held at the last lookup.
         self._looked_up: dict[ArtifactKey, set[bytes]] = {}
         self._elsewhere: dict[ArtifactKey, list[Record]] = {}  # those of them that replaced machines left
+        self._is_restore: dict[Record, bool] = {}  # for `Fork.left`, once it was compared
 
     def changed(self, key: ArtifactKey) -> None:
         """Note an artifact whose delivery is being checked."""
@@ -58,6 +60,28 @@ class HiddenGames:
                     if any(folder.is_due(record) for folder in self._folders()):
                         self._engine.perform(self._engine.core.fetch_earlier(record, trio.current_time()))
                 await trio.lowlevel.checkpoint()
+            await self._find_restores()
+
+    async def _find_restores(self) -> None:
+        """Compare each new fork: a restored file begins with the same game, unlike a recreated one."""
+        keys = {record.key for record in self._query.predecessors() if KINDS[record.kind].has_games}
+        delivered = (key for key in keys if any(folder.has_rule(key) for folder in self._folders()))
+        found = {}
+        for fork in [fork for key in sorted(delivered) for fork in forks(self._query, key)]:
+            if fork.left in self._is_restore:
+                found[fork.left] = self._is_restore[fork.left]
+            elif fork.is_known_restore:
+                found[fork.left] = True
+            else:
+                with suppress(*UNREADABLE, RinggossipError):  # The next round tries again.
+                    found[fork.left] = await self._engine.pools.chores.call(partial(self._begins_alike, fork))
+        self._is_restore = found
+
+    def _begins_alike(self, fork: Fork) -> bool:
+        left, successor = (
+            games_of(record, self._engine.store, is_ours=self._query.is_ours(record)) for record in fork
+        )
+        return not left.oldest.isdisjoint(successor.oldest)
 
     async def _look_up(self, key: ArtifactKey) -> None:
         if self._query.is_unlisted(key) or not any(folder.has_rule(key) for folder in self._folders()):
@@ -77,11 +101,15 @@ class HiddenGames:
 
     def problems(self) -> list[Problem]:
         """Return notes that name the hidden files, each with the command that reads the first."""
+        # One that has yet to be compared may turn out to have no game of its own.
+        kept = {record for record, stays in self._query.kept_predecessors() if stays is not NOT_COMPARED}
         found = []
-        if hidden := self._hidden([*self._kept_among(left_by_replaced), *self._left_elsewhere()]):
+        if hidden := self._hidden([*self._left_here(kept), *self._left_elsewhere()]):
             text = f"games of replaced machines are not delivered here: {_versions_text(hidden)}"
             found.append(problem("games_hidden", text, f"`{_wait_command(hidden[0])}` prints a path to read"))
-        if hidden := self._hidden(self._kept_among(left_by_restored)):
+        if hidden := self._hidden(
+            left for left, is_restore in self._is_restore.items() if is_restore and left in kept
+        ):
             names = _versions_text(hidden)
             text = f"a machine was restored from a snapshot, and its later games are only in {names}"
             remedy = f"`{_wait_command(hidden[0])}` prints a path to read; that file has the older games too"
@@ -97,11 +125,9 @@ class HiddenGames:
             if not any(folder.shows(record) for folder in self._folders())
         ]
 
-    def _kept_among(self, left_by: Callable[[Queries, ArtifactKey], list[Record]]) -> list[Record]:
-        # One that has yet to be compared may turn out to have no game of its own.
-        kept = {record for record, stays in self._query.kept_predecessors() if stays is not NOT_COMPARED}
+    def _left_here(self, kept: set[Record]) -> list[Record]:
         keys = sorted({record.key for record in kept if KINDS[record.kind].has_games})
-        return [record for key in keys for record in left_by(self._query, key) if record in kept]
+        return [record for key in keys for record in left_by_replaced(self._query, key) if record in kept]
 
     def _left_elsewhere(self) -> list[Record]:
         left = (record for records in self._elsewhere.values() for record in records)

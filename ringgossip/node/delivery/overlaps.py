@@ -36,6 +36,7 @@ class Games(NamedTuple):
     opening: int | None = None
     probe: bytes = b""  # of JSON Lines: the hash of the second line, or of the only one
     ends: frozenset[int] = frozenset()  # the marks of the oldest and the newest game
+    oldest: frozenset[int] = frozenset()  # only the first of these
 
     @property
     def all_marks(self) -> frozenset[int]:
@@ -93,6 +94,7 @@ def overlap(earlier: Games, other: Games, *, is_same_name: bool) -> bool:
 def _rows_of(file: Path | None, sample: Sample) -> Games:
     marks: set[int] = set()
     ends: set[int] = set()
+    oldest: set[int] = set()
     for table in sample.tables or [sample]:
         of_table = []
         for game in table.games or ():
@@ -101,7 +103,8 @@ def _rows_of(file: Path | None, sample: Sample) -> Games:
             of_table.append(hash((table.table, *game.key, content)))
         marks.update(of_table)
         ends.update(of_table[:1], of_table[-1:])
-    return Games(file, frozenset(marks), sample, ends=frozenset(ends))
+        oldest.update(of_table[-1:])
+    return Games(file, frozenset(marks), sample, ends=frozenset(ends), oldest=frozenset(oldest))
 
 
 def _has_rows(file: Path | None, sample: Sample) -> bool:
@@ -121,7 +124,10 @@ def _lines_in(file: Path) -> Games:
     if not first:
         return Games(file, frozenset())
     marks = frozenset([hash(first[-1]), hash(hash_bytes(last))])
-    return Games(file, marks, opening=hash(first[0]) if first[1:] else None, probe=first[-1], ends=marks)
+    opening = hash(first[0]) if first[1:] else None
+    return Games(
+        file, marks, opening=opening, probe=first[-1], ends=marks, oldest=frozenset([hash(first[-1])])
+    )
 
 
 def _hashes(lines: BinaryIO) -> Iterator[bytes]:

@@ -413,7 +413,8 @@ async def test_switching_second_paths_off_spares_the_last_copy(start, a, b):
 
 
 @each_format
-def test_status_names_the_games_that_a_restored_player_has_lost(tmp_path, name):
+@pytest.mark.parametrize("plays_after", [0, 10], ids=["unaware", "after hearing of its later version"])
+def test_status_names_the_games_that_a_restored_player_has_lost(tmp_path, name, plays_after):
     @on(a=READER, b=PLAIN_PLAYER)
     async def story(start, a, b):
         play(b, name, *OLD)
@@ -427,11 +428,29 @@ def test_status_names_the_games_that_a_restored_player_has_lost(tmp_path, name):
         for folder, snapshot in snapshots.items():
             shutil.copytree(snapshot, folder)
         await start(b)
+        await trio.sleep(plays_after)
         play(b, name, "new")
         await finds(a, *OLD, "new")
         await trio.sleep(2 * INTERVAL)
         [note] = (found for found in a.peer.status()["problems"] if found["code"] == "games_hidden")
         assert f"wait games {name} --origin b --version 2" in note["remedy"]
+
+    story(tmp_path)
+
+
+@each_format
+def test_file_that_was_recreated_while_its_peer_was_off_is_no_restore(tmp_path, name):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        path.unlink()
+        play(b, name, "new", "newer")
+        await start(b)
+        await finds(a, "new", "newer")
+        await trio.sleep(2 * INTERVAL)
+        assert "games_hidden" not in problems(a)
 
     story(tmp_path)
 
