@@ -95,13 +95,15 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
     (tmp_path / "bin/ssh").write_text(SSH)
     (tmp_path / "bin/ssh").chmod(0o755)
     hosts = {
-        "trainer": {"tailscale_ip": f"{net}.1", "role": "gpu_training", "ssh_user": "ubuntu"},
+        "trainer": {"tailscale_ip": f"{net}.1", "role": "gpu_training", "ssh_user": "ubuntu"}
+        | {"ringrift_path": "~/Ann's runs/ai-service"},
         "down": {"tailscale_ip": f"{net}.3", "role": "gpu_selfplay"},
         "player": {"tailscale_ip": f"{net}.2", "role": "gpu_selfplay"},
         "mac": {"tailscale_ip": f"{net}.5", "role": "coordinator"},
         "retired": {"tailscale_ip": f"{net}.4", "role": "gpu_selfplay", "status": "retired"},
     }
-    trainer, player = (machines.here(f"{net}.{n}") / "ringrift/ai-service/data" for n in (1, 2))
+    trainer = machines.here(f"{net}.1") / "Ann's runs/ai-service/data"
+    player = machines.here(f"{net}.2") / "ringrift/ai-service/data"
     names = ["games/twice.db", "selfplay/twice.db", "selfplay/job/games.db", "games/quarantine/bad.db"]
     for name in names:
         (player / name).parent.mkdir(parents=True, exist_ok=True)
@@ -137,11 +139,18 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
         assert f"games *.db in {player}/games: 1 file, 8.0 KiB" in said and "the disk suffices" in said
         for name in "twice.db", "selfplay/twice.db", "job/games.db":
             machines.run("laptop", ["ssh", f"{net}.1", f"ringgossip wait games {name} --delivered"], name)
-        assert sorted(str(path.relative_to(trainer / "games/synced")) for path in trainer.rglob("*.db")) == [
-            "earlier/fetched/job.db",
-            "earlier/pushed/twice.db",
-            "player/selfplay/twice.db",
-        ]
+
+        def databases() -> list[str]:
+            paths = (str(path.relative_to(trainer / "games")) for path in trainer.rglob("*.db"))
+            return sorted(re.sub(r"earlier/[\d-]+", "earlier/RUN", path) for path in paths)
+
+        moved = ["synced/earlier/RUN/fetched/job.db", "synced/earlier/RUN/pushed/twice.db"]
+        assert databases() == [*moved, "synced/player/selfplay/twice.db"]
+
+        (trainer / "games/fetched").mkdir()  # rsync has gone on.
+        (trainer / "games/fetched/job.db").write_bytes((player / "selfplay/job/games.db").read_bytes())
+        assert "moved: trainer" in machines.run("laptop", ["bash", "move-all.sh"], loop.place)
+        assert [path for path in databases() if "fetched" in path] == [moved[0], moved[0]]
     finally:
         for n in 2, 1:
             subprocess.run(

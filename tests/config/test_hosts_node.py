@@ -13,6 +13,7 @@ from ringgossip.config.settings import SshHost
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.selection import selection_of
 from tests.helpers.facts import Saying
 
 CLUSTER = """\
@@ -238,6 +239,12 @@ def test_suggested_folders_come_from_the_hosts_paths(tmp_path: Path, keys: str, 
     games, models = Path(games).expanduser(), Path(models).expanduser()
     assert config.share[0].folder == games
     assert [rule.folder for rule in config.deliver[:2]] == [games / "synced", models]
+
+
+@pytest.mark.parametrize(("name", "is_shared"), [("tmpk3_9xq0a.npz", False), ("tmp_hex8.npz", True)])
+def test_exporters_temporary_array_is_not_shared(tmp_path: Path, name: str, is_shared: bool) -> None:
+    [arrays] = (share for share in folders_of(tmp_path, "lambda-1").share if share.kind == "npz")
+    assert selection_of(arrays).selects(name) == is_shared
 
 
 def test_peer_run_from_the_hosts_file_says_that_it_publishes_nothing(tmp_path: Path) -> None:

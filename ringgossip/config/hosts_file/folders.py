@@ -18,6 +18,7 @@ _COPIED_GAMES: Final = ["/fetched", "/pulled", "/cluster_sync", "/daemon_sync", 
 _DAMAGED: Final = ["quarantine", "corrupted"]  # Their checks make these beside any database.
 _RATINGS: Final = ["unified_elo.db", "elo_*.db"]
 _CANDIDATES: Final = "candidate_*.pth"
+_UNFINISHED_EXPORT: Final = "tmp????????.npz"  # The exporter checks this file of `mkstemp`, and renames it.
 # Each trainer merges the games that it has into these. They need copies, but would give other trainers every
 # game again. A player may record into a file of the same name, so only a trainer's get a prefix.
 _MERGED: Final = "canonical_*.db"
@@ -98,7 +99,8 @@ def suggest_share(host: HostRules) -> Entries:
             models | {"dedupe": True, "exclude": [*left_out, "archive", "archived", f"/{_CANDIDATES}"]},
             # The clean-up deletes old candidates, which ends them. Any other deleted model stays listed.
             models | {"match": _CANDIDATES, "mirror": True, "folders": False, "exclude": ["/*/*"]},
-            {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "dedupe": True, "exclude": left_out},
+            {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "dedupe": True}
+            | {"exclude": [*left_out, _UNFINISHED_EXPORT]},
         ]
     return entries
 
