@@ -214,9 +214,21 @@ class Index:
                 try:
                     self._commit_timed()
                 except sqlite3.Error as problem:
+                    self._overwrite_refused_commit()
                     self._end(problem)
                 else:
                     self._end(None)
+
+    def _overwrite_refused_commit(self) -> None:
+        """Keep a transaction whose sync has failed from returning, after a crash or when we reopen the file.
+
+        This connection has dropped it, but its frames are still in the WAL, where recovery would accept them.
+        The next commit is written over them, even if its own sync fails. So commit one that changes nothing.
+        """
+        with contextlib.suppress(sqlite3.Error):
+            if self._connection.in_transaction:
+                self._connection.execute("ROLLBACK")
+            self._connection.execute(f"PRAGMA application_id={_APPLICATION}")
 
     def _commit_timed(self) -> None:
         has_written = self._connection.total_changes != self._changes_before  # Otherwise there is no sync.
