@@ -126,11 +126,13 @@ def import_hosts(
     has no cluster name, data folder or credentials folder: give them as options, or replace the printed
     example values. `share:` and `deliver:` are derived from `ringrift_path`, and printed as comments.
     """
-    from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
+    from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for, shared_path_warning
 
     if node is None:
         raise click.UsageError("no host was selected: add --node NAME")
-    found = rules_for(read_hosts_file(hosts_file), node)
+    rules = read_hosts_file(hosts_file)
+    found = rules_for(rules, node)
+    warning = shared_path_warning(rules, rules.hosts[node]) if folders else ""
     examples = [key for key, value in (("data", data), ("credentials", credentials)) if value is None]
     if cluster is None and credentials is not None:
         from ringgossip.identity.credentials import Credentials
@@ -148,9 +150,12 @@ def import_hosts(
         "node_yaml": text,
         "notices": notices,
         "examples": examples,
+        "warnings": [warning] if warning else [],
     }
     emit(shown, as_json, lambda: text.rstrip("\n"), is_file=True)
     if not as_json:
+        if warning:
+            note(f"warning: {warning}")
         if notices:
             note(f"notices at the end: {len(notices)}, about keys that ringgossip ignores")
         if found.suggestions and not folders:

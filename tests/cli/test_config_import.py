@@ -76,3 +76,22 @@ def test_limits_for_games_are_comments_that_suit_the_disk(
     path.write_text(printed.replace("# keep:", "keep:").replace("# retention:", "retention:"))
     config = load_config(path, {})
     assert (config.keep[0].bytes, config.retention[0].seconds) == (50 * 10**9, 90 * 86400)
+
+
+@pytest.mark.parametrize(
+    ("second", "flags", "warns"),
+    [
+        ("storage_type: nfs, ringrift_path: /nfs", ["--folders"], True),
+        ("storage_type: nfs, ringrift_path: /nfs", [], False),
+        ("storage_type: nfs, ringrift_path: /nfs/b", ["--folders"], False),
+        ("storage_type: persistent, ringrift_path: /nfs", ["--folders"], False),
+    ],
+)
+def test_import_warns_of_one_path_on_a_volume(tmp_path: Path, capsys: Captured, second, flags, warns) -> None:
+    (hosts := tmp_path / "hosts.yaml").write_text(
+        f"hosts:\n  a: {{storage_type: nfs, ringrift_path: /nfs}}\n  b: {{{second}}}\n"
+    )
+    assert main(["config", "import", str(hosts), "--node", "a", *flags]) == 0
+    printed = capsys.readouterr()
+    assert ("warning: a and b" in printed.err) == warns
+    assert "/nfs/data/games" in printed.out

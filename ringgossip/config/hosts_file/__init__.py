@@ -1,6 +1,7 @@
 """Read the older sync daemon's `distributed_hosts.yaml`, and derive one host's node.yaml from it."""
 
 from ringgossip.config.hosts_file.deriving import collecting_rules, rules_for
+from ringgossip.config.hosts_file.folders import shared_path_warning
 from ringgossip.config.hosts_file.printing import node_yaml
 from ringgossip.config.hosts_file.reading import is_hosts_file, read_consolidation, read_hosts_file
 from ringgossip.config.hosts_file.rules import ClusterRules, HostRules
@@ -14,4 +15,5 @@ __all__ = [
     "read_consolidation",
     "read_hosts_file",
     "rules_for",
+    "shared_path_warning",
 ]

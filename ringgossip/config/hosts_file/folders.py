@@ -8,6 +8,7 @@ import posixpath
 from glob import escape
 from typing import Any, Final
 
+from ringgossip._base.text import names_text
 from ringgossip.config.hosts_file.rules import ClusterRules, HostRules
 from ringgossip.kinds import KINDS
 
@@ -149,3 +150,17 @@ def suggest_want(rules: ClusterRules, host: HostRules) -> list[str | dict[str, A
         return []
     others = [kind for kind in KINDS if kind != "games" and host.role in KINDS[kind].wanted_by]
     return [*others, {"kind": "games", "exclude": _merged_names(rules, host)}]
+
+
+def shared_path_warning(rules: ClusterRules, host: HostRules) -> str:
+    """Return a warning if hosts on a network volume would all share this host's folder of games; else ""."""
+    games = _folders(host)["games"]
+    on_volume = (other for other in rules.hosts.values() if other.shares_disk and other.state == "ready")
+    others = [other.name for other in on_volume if other is not host and _folders(other)["games"] == games]
+    if not (host.shares_disk and others and suggest_share(host)):
+        return ""
+    return (
+        f"{names_text([host.name, *others])} have a network volume, and the same folders, such as {games}. "
+        "If those are on the volume, each peer would publish every game: keep `share:`, `deliver:` and "
+        "`want:` for only one peer, or give each host a `ringrift_path` of its own"
+    )
