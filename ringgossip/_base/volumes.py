@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import Usage
+from ringgossip._base.progress import advanced
 
 _MIN_AGE: Final = 1.0  # seconds for which a measurement is valid
 _MAX_DUTY: Final = 0.05
@@ -91,6 +92,7 @@ class Volume:
                 if found.st_dev != device or found.st_ino in seen:
                     continue
                 seen.add(found.st_ino)
+                advanced()
                 if stat.S_ISDIR(found.st_mode):  # MooseFS gives a folder the size of all that is in it.
                     pending += [entry.path for entry in os.scandir(path)]
                 else:

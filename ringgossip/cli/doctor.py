@@ -7,12 +7,15 @@ seeds and lists the configured bucket. It contacts no other host, and never a cl
 import contextlib
 import os
 import socket
+import threading
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 import trio
@@ -20,12 +23,14 @@ import trio
 from ringgossip._base import disks
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import exists, is_dir
+from ringgossip._base.progress import Progress
 from ringgossip._base.text import bytes_text, names_text, printable, quoted, seconds_text
 from ringgossip._base.volumes import Volume
 from ringgossip.cli.config import draft_of_new_node
 from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
 from ringgossip.cli.first_start import after_storing, backlog_of
 from ringgossip.cli.last_start import with_last_flags
+from ringgossip.cli.link_access import unfollowable_links
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
 from ringgossip.cli.output import emit
 from ringgossip.cli.status import folders_text, problems_of
@@ -227,6 +232,12 @@ def check_updates(config: PeerConfig) -> list[Finding]:
         reason = "other nodes use this disk" if config.storage_group else why_readers_are_unknown(config.data)
     cost = "unless the disk has reflinks, each new version of a database is written in full"
     return [well("disk writes", f"{cost}, because {reason}")] if reason else []
+
+
+def check_links(config: PeerConfig) -> list[Finding]:
+    """Warn of delivered symlinks that others cannot follow. Only the user knows whether they need to."""
+    do = "if they read these files, set `link: false` in `deliver:`, or let them read the data folder"
+    return [Finding("symlinks", True, f"warning: {text}", do) for text in unfollowable_links(config)]
 
 
 def _data_disk(config: PeerConfig) -> tuple[Path, DiskUse | None]:
@@ -648,6 +659,9 @@ def _is_ours(seed: Address, config: PeerConfig) -> bool:
 
 # --- the command ------------------------------------------------------------------------------
 
+T = TypeVar("T")
+_STALL_SECONDS = 10.0  # for which a check waits for a folder
+
 
 @click.command("doctor")
 @config_option
@@ -665,7 +679,7 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
         if report.status is not None:
             # Use the actual address: the configured port may be 0.
             config = replace(config, listen=Address.parse(str(report.status["address"])))
-        config = with_last_flags(config, report.status)
+        config = _unless_stalled(partial(with_last_flags, config, report.status)) or config
         found += _check_machine(config, report.status)
     found += check_locale(report.status)
     found += check_folders(config, report.status)
@@ -747,13 +761,36 @@ def _check_machine(config: PeerConfig, status: Status | None) -> list[Finding]:
     return [
         *check_variables(config, os.environ),
         *check_credentials(config, 0 if status is None else status.get("certificate_ends", 0)),
-        *check_data(config),
-        *check_updates(config),
-        *check_disk(config),
+        *(_unless_stalled(partial(_check_disks, config)) or [unknown("disk", "a folder does not answer")]),
         *check_first_start(config),
         *check_mapping(config, os.environ),
         *(check_port(config) if status is None else ()),
     ]
+
+
+def _check_disks(config: PeerConfig) -> list[Finding]:
+    return [*check_data(config), *check_updates(config), *check_links(config), *check_disk(config)]
+
+
+def _unless_stalled(check: Callable[[], T]) -> T | None:
+    """Return the result of a check of the user's folders; None if one hangs, which the peer then names."""
+    progress = Progress()
+    outcome: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(progress.run(check))
+        except Exception as error:
+            outcome.set_exception(error)
+
+    thread = threading.Thread(target=run, daemon=True)  # A hung thread must not keep the command from ending.
+    try:
+        thread.start()
+    except RuntimeError:  # Containers may limit threads.
+        return check()
+    while thread.is_alive() and progress.idle_seconds() < _STALL_SECONDS:
+        thread.join(1.0)
+    return outcome.result() if outcome.done() else None
 
 
 def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Finding]:

@@ -13,11 +13,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import count
-from typing import Any, Generic, TypeVar
+from pathlib import Path
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import trio
 
 from ringgossip._base.cores import usable_cores
+from ringgossip._base.progress import Progress
 from ringgossip.errors import OperationFailed, PeerGone
 
 T = TypeVar("T")
@@ -117,6 +119,7 @@ class Workers:
         self._jobs: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self.waiting = 0  # jobs that were submitted and are not done; touched in trio's thread only
+        self.progress: Progress | None = None  # Set it on a pool of one thread to follow its jobs.
         self._closed = False
 
     def submit(
@@ -136,7 +139,7 @@ class Workers:
 
         def work() -> None:
             try:
-                result = job()
+                result = job() if self.progress is None else self.progress.run(job)
             except Exception as error:
                 self._post(lambda error=error: self._finish(failed, error))  # type: ignore[misc]
             else:
@@ -261,6 +264,14 @@ def one_by_one(jobs: list[Callable[[], Any]]) -> list[Any]:
 _BOOKKEEPERS = 8
 
 
+class Watched(NamedTuple):
+    """The thread that works in a user's folder."""
+
+    folder: Path
+    activity: str  # such as "a scan of", for messages
+    progress: Progress
+
+
 class ThreadPools:
     """All threads of one peer."""
 
@@ -268,6 +279,7 @@ class ThreadPools:
         self.post = mailbox.post
         self._mailbox = mailbox
         self._all: list[Workers] = []
+        self.watched: list[Watched] = []
         hashers = max(2, min(8, usable_cores()))
         # Read and verify chunks. Hashing releases the GIL, so use one thread per core, from 2 to 8.
         self.readers = self._add("read", hashers, patient=True)
@@ -301,6 +313,11 @@ class ThreadPools:
         number = next(self._folder_numbers)
         readers = self._add(f"share{number}", 2 + extra_readers)
         return self._add(f"look{number}", 1), readers, self._add(f"tiny{number}", 1)
+
+    def watch(self, thread: Workers, folder: Path, activity: str) -> None:
+        """Follow the jobs of a folder's thread, for `node/monitoring/stalled_folders.py`."""
+        thread.progress = Progress()
+        self.watched.append(Watched(folder, activity, thread.progress))
 
     def _add(self, name: str, threads: int, *, patient: bool = False) -> Workers:
         self._all.append(Workers(name, threads, self._mailbox, patient=patient))

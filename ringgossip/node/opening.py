@@ -25,7 +25,7 @@ from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
-from ringgossip.net.ports import Ports, open_ports, open_tcp
+from ringgossip.net.ports import Ports, open_tcp
 from ringgossip.net.thread_pools import Executor, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
@@ -36,6 +36,7 @@ from ringgossip.node.extracting import Extractor
 from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
+from ringgossip.node.ip_versions import open_ports_for, unserved_ipv6
 from ringgossip.node.monitoring.disk_forecast import sample_disk
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.own_address import own_addresses
@@ -139,7 +140,9 @@ async def _opened(
     raise_descriptor_limit()
     credentials = Credentials.load(settings.credentials, extendable=True)
     _check_identity(settings, credentials)
-    ports = ports or open_ports(settings.listen)
+    ports = ports or open_ports_for(settings)
+    for warning in unserved_ipv6(settings.advertise, ports.address):
+        log.warning("%s", warning.message)
     try:
         reports = _StoreReports()
         is_restored = is_from_backup(settings.data)
@@ -209,6 +212,7 @@ async def _opened(
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
                     ("comparing the games of gone nodes", peer.monitor.continued_games.run),
                     ("counting absences", peer.monitor.gone.run),
+                    ("watching for stalled folders", peer.monitor.stalled_folders.run),
                     ("the status report", peer.monitor.run),
                     ("notices of termination", notices),
                 ):

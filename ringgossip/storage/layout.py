@@ -52,7 +52,8 @@ from ringgossip.storage.index.connection import is_index
 # Names are validated again here, although admission has checked them, and every path component is opened
 # without following symlinks. A bug elsewhere therefore cannot touch files outside the data folder.
 
-_FOLDERS = ("replicas", "partial", "published", "snapshots", "damaged")
+SNAPSHOTS: Final = "snapshots"
+_FOLDERS = ("replicas", "partial", "published", SNAPSHOTS, "damaged")
 _PATHS = 256
 _OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -88,7 +89,7 @@ class Layout:
         self.partial = self.data / "partial"
         self.undisclosed = self.partial / "undisclosed"
         self.published = self.data / "published"
-        self.snapshots = self.data / "snapshots"
+        self.snapshots = self.data / SNAPSHOTS
         self.damaged = self.data / "damaged"
         self.rescued = self.data / "rescued"
         self._entered: Counter[tuple[str, ...]] = Counter()  # the folders that `replica_folder` has open

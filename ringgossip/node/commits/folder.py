@@ -78,6 +78,7 @@ class CommittedFolder:
         self._deliveries = deliveries
         self._skipped = skipped
         self._scanners, self._readers, _ = engine.pools.for_folder()
+        engine.pools.watch(self._scanners, share.folder, "a scan of")
         self._commits = commits = Commits(share.kind, engine.core)
         self.sender = Sender(
             share=share, commits=commits, engine=engine, publisher=publisher, workers=self._readers

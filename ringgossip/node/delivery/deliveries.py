@@ -260,6 +260,7 @@ class Deliveries:
             text = f"{names_text(shared)}: a copy in WAL mode, so readers of two versions share journals"
             remedy = "deliver it with `link: true`, or let all programs open it read-only"
             found.append(problem("journals_shared", text, remedy))
+        found += self._fragile_links()
         found += self._hidden_games.problems()
         config = self._engine.config
         if "models" in {rule.kind for rule in config.deliver} | {share.kind for share in config.share}:
@@ -271,6 +272,21 @@ class Deliveries:
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
         remedy = "see `ringgossip help folder-rules`"
         return found + [problem("delivery_incomplete", text, remedy) for text in texts]
+
+    def _fragile_links(self) -> list[Problem]:
+        """Return a warning if delivered symlinks lead to the snapshots of a member of our storage group."""
+        folders = [
+            str(folder.folder) for folder in self._all() if folder.links_to_snapshots and folder.planner.rules
+        ]
+        if not folders:
+            return []
+        text = (
+            f"symlinks in {names_text(folders)} lead to another member's snapshots of live files, "
+            "so they break while this peer is off"
+        )
+        return [
+            problem("links_need_peer", text, "set `link: false` in `deliver:`, which takes room for copies")
+        ]
 
     def _mirrored_path(self, record: Record) -> str:
         """Return the path of a file of ours, if only one folder can have it."""

@@ -46,6 +46,7 @@ from ringgossip.protocol.core import Tell
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
 from ringgossip.storage.files.disk import ChunkMissing, store_error
+from ringgossip.storage.layout import SNAPSHOTS
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250
@@ -126,6 +127,7 @@ class Destination:
         )
         self._engine = engine
         self._thread = engine.pools.for_folder()[0]
+        engine.pools.watch(self._thread, folder, "a delivery into")
         self._orders = Orders(folder, engine)
         self._local_games = local_games
         self._dedupe = Dedupe(
@@ -154,6 +156,7 @@ class Destination:
         self._rounds = Rounds(lambda: list(self.planner.entries), self._is_small, _SMALL_PER_SWEEP)
         self._warned: set[str] = set()  # paths delivered while the bucket was unread
         self._waiters: dict[Slot, list[_Waiter]] = {}
+        self.links_to_snapshots: dict[str, None] = {}  # the paths that lead to another member's snapshot
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
         self._has_searches = trio.Event()
@@ -491,6 +494,7 @@ class Destination:
             self._pending[slot] = _Pending(trio.current_time())
         else:
             await self._note_failure(slot, turn.pending or _Pending(0.0), turn.error)
+        self._note_link(slot)
         engine, planner = self._engine, self.planner
         if engine.config.keep and turn.rule in planner.rules and turn.rule is not None:
             entry, now = planner.entry(slot), trio.current_time()
@@ -500,6 +504,19 @@ class Destination:
         found = await self._thread.call(partial(self._find, files, slot)) if is_due else None
         for waiter in turn.waiters:
             waiter.checks.send_nowait(found)
+
+    def _note_link(self, slot: Slot) -> None:
+        """Note whether a slot is a symlink to a file that its author deletes with its next version."""
+        entry = self.planner.entry(slot) if self._engine.config.storage_group else None
+        target = Path(entry.contents[-1].target) if entry is not None and entry.is_link else None
+        if (
+            target is not None
+            and target.parent.name == SNAPSHOTS
+            and target.parent.parent != self._engine.store.data
+        ):
+            self.links_to_snapshots[slot.path] = None
+        else:
+            self.links_to_snapshots.pop(slot.path, None)
 
     def _find(self, files: DeliveryFolder, slot: Slot) -> Path | None:
         with contextlib.suppress(OSError, OperationFailed):

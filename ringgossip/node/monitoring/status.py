@@ -29,6 +29,7 @@ from ringgossip.node.event_listeners import Listener, Selects
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
+from ringgossip.node.ip_versions import unserved_ipv6
 from ringgossip.node.monitoring.artifact_counts import ArtifactCounts
 from ringgossip.node.monitoring.disk_forecast import DiskForecast, with_disk_advice
 from ringgossip.node.monitoring.file_names import FileNames
@@ -37,6 +38,7 @@ from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_
 from ringgossip.node.monitoring.lag import NodeLag
 from ringgossip.node.monitoring.membership_problems import membership_problems
 from ringgossip.node.monitoring.single_relay import relay_problems
+from ringgossip.node.monitoring.stalled_folders import StalledFolders
 from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.polling import Poll
 from ringgossip.node.results import (
@@ -110,6 +112,7 @@ class Monitor:
         self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
+        self.stalled_folders = StalledFolders(engine.pools)
         self._counts = ArtifactCounts(engine)
         self._file_names = FileNames(engine)
         self._stored = Survey[Stored]()
@@ -259,7 +262,9 @@ class Monitor:
             *relay_problems(engine.links),
             *engine.bucket.problems(),
             *self._collector.problems(),
+            *self.stalled_folders.problems(),
             *self._shares.problems(),
+            *unserved_ipv6(self.config.advertise, engine.ports.address),
             *self.lag.problems(),
             *self.gone.problems,
             *self._counts.problems(),

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base import clock
 from ringgossip._base.descriptors import open_fd
+from ringgossip._base.progress import advanced, advancing
 from ringgossip._base.signature import Signature
 from ringgossip.node.sharing.folder_events import FolderEvents
 from ringgossip.node.sharing.scanning import leads_out
@@ -162,6 +163,7 @@ class Listing:
         self._remove("")
 
     def _check(self, path: str, relist: bool) -> None:
+        advanced()
         parent = self._folders.get(parent_of(path)) if path else None
         if path and (parent is None or parent.error):
             return  # A late event, from a folder that is no longer listed.
@@ -278,7 +280,7 @@ class Listing:
         """Queue the children that differ from the listing. The watch comes first, so that none is missed."""
         was_unwatched = self._events.watch(self.top, path)
         try:
-            entries = {entry.name: entry for entry in os.scandir(f"{self.top}/{path}")}
+            entries = {entry.name: entry for entry in advancing(os.scandir(f"{self.top}/{path}"))}
         except (FileNotFoundError, NotADirectoryError):
             self._remove(path)
             return

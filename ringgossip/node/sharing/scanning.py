@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip._base.descriptors import open_fd
+from ringgossip._base.progress import advanced, advancing
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.kinds import KINDS
@@ -87,7 +88,7 @@ def scan_folder(
         try:
             # Stat before listing, so that a concurrent rename is recognised by the next scan.
             changed = (top / below).stat().st_mtime_ns
-            entries = list(os.scandir(top / below))
+            entries = list(advancing(os.scandir(top / below)))
         except OSError as error:
             if not below:
                 raise
@@ -150,6 +151,7 @@ class Findings:
         self, name: str, *, is_link: bool, has_journal: bool, changed: int | None = None
     ) -> Signature | None:
         """Return the signature of a file that the entry publishes. `changed` is its folder's mtime."""
+        advanced()
         share, top, path = self.share, self.top, f"{self.top}/{name}"
         matches = not name.endswith(JOURNAL_SUFFIXES) and self._selection.matches(name)
         if share.folders is True and not (matches and os.path.isdir(path)):  # noqa: PTH112

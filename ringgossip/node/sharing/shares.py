@@ -214,6 +214,7 @@ class Shares:
         scanners, readers, tiny = engine.pools.for_folder(
             0 if share.mirror and not KINDS[share.kind].has_games else FIRST_PASSES
         )
+        engine.pools.watch(scanners, share.folder, "a scan of")
         publish_tiny, sidecars = partial(self._publish, tiny, share=share), None
         if share.sidecars or share.mirrors_models:
             sidecars = Sidecars(

@@ -11,6 +11,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
+from ringgossip._base.progress import advanced
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
@@ -27,8 +28,10 @@ from ringgossip.storage.files.disk import (
     set_mtime,
     set_room_aside,
     write_at,
+    write_back_in_steps,
 )
 from ringgossip.storage.files.hashing import hash_file
+from ringgossip.storage.files.openers import is_local
 
 _CHUNK_BYTES: Final = 1 << 20  # for listings that are not hashed
 _WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
@@ -171,6 +174,8 @@ def _copying(
             if not is_clone and found.st_size + reserve > free_bytes(target):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             yield old, new, found.st_size, is_clone
+            if found.st_size > _WRITE_BEHIND_BYTES and not is_local(new):
+                write_back_in_steps(new)  # On NFS, setting a time waits for all of it.
             set_mtime(new, modified_ns or found.st_mtime_ns)
             if found.st_size >= _CHUNK_BYTES:  # Smaller files are written faster together.
                 begin_to_write(new)
@@ -205,6 +210,7 @@ def copy_unnamed(source: Path, target: Path, listing: Listing, modified_ns: int,
                 old, new, size, is_clone = opened
                 if not is_clone:
                     copy_range(old, 0, size, new, 0)
+            advanced()
     return copies
 
 
@@ -241,6 +247,7 @@ def name_files(target: Path, listing: Listing, modified_ns: int) -> set[Path]:
             path.mkdir()
         else:
             (target / unnamed.path).rename(path)
+        advanced()
     set_mtime(target, modified_ns)
     return parents
 

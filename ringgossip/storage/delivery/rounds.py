@@ -5,16 +5,16 @@ synced and the ledger entry that may be written after that. The round then syncs
 all entries in one transaction.
 """
 
-import contextlib
 import os
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
+from ringgossip._base.progress import advanced
 from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import Ledger
-from ringgossip.storage.files.disk import Steps
+from ringgossip.storage.files.disk import Steps, write_back_in_steps
 from ringgossip.storage.files.group_sync import GroupSync
 
 
@@ -70,17 +70,23 @@ class Rounds:
 
     def _sync(self, paths: set[Path]) -> dict[Path, OSError]:
         """Sync each path once, because a second sync would hide the failure of the first; return failures."""
-        group, failures = GroupSync(self._folder, len(paths)), {}
-        for path in paths if len(paths) > 1 and not group.is_shared else ():
-            with contextlib.suppress(OSError):
-                _with_descriptor(path, group.begin)
-        for path in paths:
-            try:
-                _with_descriptor(path, group.sync)
-            except FileNotFoundError:
-                continue  # A program has already moved it away.
-            except OSError as error:
-                failures[path] = error
+        group = GroupSync(self._folder, len(paths))
+        failures: dict[Path, OSError] = {}
+
+        def begin(fd: int) -> None:
+            write_back_in_steps(fd)
+            if len(paths) > 1:
+                group.begin(fd)
+
+        for step in begin, group.sync:
+            for path in paths - failures.keys():
+                try:
+                    _with_descriptor(path, step)
+                except FileNotFoundError:
+                    continue  # A program has already moved it away.
+                except OSError as error:
+                    failures[path] = error
+                advanced()
         return failures
 
 

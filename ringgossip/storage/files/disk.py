@@ -21,6 +21,7 @@ from ringgossip._base.descriptors import open_fd
 from ringgossip._base.disk_use import DiskUse, Inodes
 from ringgossip._base.durable import sync_data as sync_data
 from ringgossip._base.durable import sync_file
+from ringgossip._base.progress import advanced
 from ringgossip._base.signature import SIGNATURE_BYTES as SIGNATURE_BYTES
 from ringgossip._base.signature import Signature as Signature
 from ringgossip.errors import ArtifactRefused, StoreError
@@ -45,6 +46,7 @@ _AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2
 # machine often has to request from its host first. Measured: 0.45 CPU seconds per GiB at this size, 0.4 to
 # 1.5 at larger sizes.
 _WRITE_BYTES: Final = 256 * 1024
+_STEP_BYTES: Final = 16 << 20  # of a copy or its writeback; a disk that takes a minute for it has stalled
 _BLOCK_BYTES: Final = 4096  # smallest unit that file systems and caches write
 # Maximum bytes to read ahead (an estimate). With more, the kernel may evict data before we use it.
 _MAX_PREFETCH: Final = 256 * 2**20
@@ -199,11 +201,13 @@ def read_at(fd: AnyFile, view: memoryview, offset: int) -> int:
         if not got and not _has_more(fd, offset + filled):
             break
         filled += got
+        advanced()
     return filled
 
 
 def read_bytes(fd: AnyFile, length: int, offset: int) -> bytes:
     """Like `os.pread`, for any file."""
+    advanced()
     if isinstance(fd, int):
         try:
             found = os.pread(fd, length, offset)
@@ -233,6 +237,7 @@ def write_at(fd: AnyFile, view: memoryview, offset: int) -> None:
         written = os.pwrite(fd, view[:_WRITE_BYTES], offset)
         view = view[written:]
         offset += written
+        advanced()
 
 
 def write_changed(fd: AnyFile, view: memoryview, offset: int, old: bytes | None = None) -> None:
@@ -284,10 +289,29 @@ def begin_to_write(fd: int) -> None:
 
 def await_writeback(fd: int) -> bool:
     """Wait for a file's writeback and raise its error, if any; return False where that is not supported."""
-    flags = ctypes.c_uint(_SYNC_FILE_RANGE_WAIT_BEFORE)
+    return _sync_range(fd, 0, 0, _SYNC_FILE_RANGE_WAIT_BEFORE)
+
+
+def write_back_in_steps(fd: int) -> None:
+    """Wait for most of a large file's writeback, so that a slow disk shows progress. Raises `OSError`.
+
+    The sync that must follow would otherwise be one call of many minutes (`_base/progress.py`).
+    """
+    size = os.fstat(fd).st_size
+    if size <= _STEP_BYTES:
+        return
+    # Starting all writeback at once would block too, while the disk's queue is full. So stay one step ahead.
+    for offset in range(0, size - _STEP_BYTES, _STEP_BYTES):
+        _sync_range(fd, offset, 2 * _STEP_BYTES, _SYNC_FILE_RANGE_WRITE)
+        if not _sync_range(fd, offset, _STEP_BYTES, _SYNC_FILE_RANGE_WAIT_BEFORE):
+            return
+        advanced()
+
+
+def _sync_range(fd: int, offset: int, length: int, flags: int) -> bool:
     if _sync_file_range is None:
         return False
-    if not _sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), flags):
+    if not _sync_file_range(fd, ctypes.c_int64(offset), ctypes.c_int64(length), ctypes.c_uint(flags)):
         return True
     if (problem := ctypes.get_errno()) in (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.ESPIPE):
         return False
@@ -317,7 +341,7 @@ def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile
     by_kernel = getattr(os, "copy_file_range", None)  # Linux only
     while length and by_kernel is not None and isinstance(source, int) and isinstance(target, int):
         try:
-            count = by_kernel(source, target, length, source_offset, target_offset)
+            count = by_kernel(source, target, min(length, _STEP_BYTES), source_offset, target_offset)
         except OSError as problem:
             if problem.errno not in _COPY_UNSUPPORTED:
                 raise
@@ -327,6 +351,7 @@ def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile
         if not count:
             break
         disks.note_change(count)
+        advanced()
         source_offset, target_offset, length = source_offset + count, target_offset + count, length - count
     buffer = memoryview(bytearray(min(length, 1 << 20)))
     while length:
@@ -556,6 +581,7 @@ def in_step(works: Iterable[Steps[T]]) -> list[T | Exception]:
             except Exception as end:
                 results[place] = end.value if isinstance(end, StopIteration) else end
                 del running[place]
+            advanced()
     return [results[place] for place in range(len(results))]
 
 

@@ -32,6 +32,7 @@ from typing import Final
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
+from ringgossip._base.progress import advanced, advancing
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import (
     MAX_FILES,
@@ -560,12 +561,21 @@ def remove_all(path: Path, but_itself: bool = False) -> None:
             path.unlink()
             return
         if not but_itself:
+            _remove_files(path)
             shutil.rmtree(path)
             return
         for inner in list(path.iterdir()):
             remove_all(inner)
     except FileNotFoundError:
         return
+
+
+def _remove_files(top: Path) -> None:
+    """Delete the files below a folder one by one, since `rmtree` shows no progress. It reports the errors."""
+    with contextlib.suppress(OSError):
+        for _, _, names, folder in os.fwalk(top):
+            for name in advancing(names):
+                os.unlink(name, dir_fd=folder)
 
 
 def copy_folder(source: Path, target: Path, listing: Listing) -> None:
@@ -642,6 +652,7 @@ def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
                 empty = False
                 path = f"{below}{found.name}"
                 state = found.stat(follow_symlinks=False)
+                advanced()
                 if stat.S_ISDIR(state.st_mode):
                     pending.append(f"{path}/")
                     continue
@@ -692,7 +703,7 @@ def survey(top: Path, listing: Listing) -> list[Signature] | None:
     Raises `OSError` for a failure that says nothing about the folder, such as a file server's timeout.
     """
     signatures, below = [], f"{top}/"
-    for entry in listing.entries:
+    for entry in advancing(listing.entries):
         try:
             found = os.lstat(below + entry.path)
             if entry.target:

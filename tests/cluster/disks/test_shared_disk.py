@@ -62,3 +62,28 @@ def test_one_node_downloads_and_the_other_reads_the_same_file(nodes: dict[str, N
     until(lambda: other.holds(artifact), "the other to take over")
     own = other.client.wait_for("models", "best.pth")
     assert own.via == "" and f"/disk/{other.name}/replicas" in str(own.path)
+
+
+@pytest.mark.parametrize("link", [True, False])
+def test_links_to_a_members_snapshots_get_a_warning_and_copies_cure_it(cluster: Cluster, link: bool) -> None:
+    (games := cluster.folder / "games").mkdir()
+    shared = {"storage_group": "nfs", "shared_folder": str(cluster.folder), "drain_seconds": 0}
+    rule = {"kind": "games", "folder": str(cluster.folder / "delivered"), "link": link}
+    trainer = cluster.node("trainer", role="training", deliver=[rule], **shared).start()
+    player = cluster.node("player", share=[{"kind": "games", "folder": str(games)}], **shared).start()
+    cluster.meet(trainer, player)
+    delivered = cluster.folder / "delivered/player/selfplay.jsonl"
+
+    def play(sequence: int) -> None:
+        (games / "selfplay.jsonl").write_text(f'{{"game": {sequence}}}\n' * sequence)
+        player.client.wait_for("games", "selfplay.jsonl", newer_than=sequence - 1, timeout=TIMEOUT)
+
+    def is_warned() -> bool:
+        return "links_need_peer" in [found["code"] for found in trainer.client.status()["problems"]]
+
+    play(1)
+    until(lambda: delivered.exists() and is_warned() == link, "the delivery")
+    trainer.stop()
+    play(2)
+    play(3)
+    assert link or delivered.read_text() == '{"game": 1}\n'
