@@ -52,6 +52,13 @@ groups:
         annotations:
           summary: "Something that {{ $labels.instance }} published has had too few copies for an hour"
           description: "`ringgossip explain ARTIFACT NODE` says why a node does not take it."
+      - alert: RinggossipOlderVersionsLackCopies
+        expr: ringgossip_older_versions_below_copies > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} older versions on {{ $labels.instance }}, such as earlier databases, lack a copy"
+          description: "`ringgossip members` shows which nodes are offline or have a full disk."
       - alert: RinggossipNothingArrives
         expr: ringgossip_artifacts_missing > 0 and increase(ringgossip_received_bytes_total[30m]) == 0
         for: 15m

@@ -12,6 +12,7 @@ from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.replicas.assignment.wants import Wants
@@ -61,6 +62,7 @@ class Context:
     placement: Placement
     demand: LocalDemand
     wants: Wants
+    copy_counts: CopyCounts
     offering: Offering
     serving: Serving
     transfer: Transfer

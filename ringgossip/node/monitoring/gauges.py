@@ -25,6 +25,10 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
         "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),
+        "older_versions_below_copies": (
+            "Older versions with data of their own that lack a copy which the cluster could hold",
+            float(query.count_repairable_older_versions()),
+        ),
         "lag_seconds": ("Age of the oldest change that is unsent, or late where it is wanted", lag),
         **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in MemberState},
         "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),

@@ -57,6 +57,7 @@ from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.replicas.assignment.rescanner import Rescanner
@@ -177,6 +178,7 @@ class Machines:
             placement=self.placement,
             demand=self.demand,
             wants=self.wants,
+            copy_counts=self.copy_counts,
             offering=self.offering,
             serving=self.serving,
             transfer=self.transfer,
@@ -391,6 +393,14 @@ class Machines:
             # `backups` needs the chosen holders, to remove a copy for which we are no longer chosen.
             may_volunteer=lambda record: self.backups.may_volunteer(record),
         )
+        self.copy_counts = CopyCounts(
+            membership=self.membership,
+            rules=self.rules,
+            replica_map=self.replica_map,
+            placement=self.placement,
+            absent_holders=self.absent_holders,
+            wants=self.wants,
+        )
         self.offering = Offering(
             membership=self.membership,
             dialing=self.dialing,
@@ -398,6 +408,7 @@ class Machines:
             rules=self.rules,
             placement=self.placement,
             wants=self.wants,
+            copy_counts=self.copy_counts,
             rng=self._rng,
         )
         self.spreading = Spreading(
@@ -551,7 +562,6 @@ class Machines:
             older_versions=self.older_versions,
             guard=self.guard,
             eviction=self.eviction,
-            absent_holders=self.absent_holders,
             flags=restored.flags,
         )
         self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)

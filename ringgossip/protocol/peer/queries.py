@@ -193,6 +193,7 @@ class Queries(MemberQueries):
         self.shortage_ages = m.repair.shortage_ages
         self.longest_shortage = m.repair.longest_shortage
         self.count_under_replicated = m.repair.count_under_replicated
+        self.count_repairable_older_versions = m.older_version_repair.repairable_count
 
         # Our versions that have yet to reach another node.
         self.unsent_since = m.unsent_versions.unsent_since

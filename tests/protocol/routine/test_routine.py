@@ -317,7 +317,7 @@ def test_backup_that_is_behind_leaves_repair_to_the_author(world, monkeypatch) -
         world.run(0.2)
         assert newest(world, index) == held and held.sequence == 1
         monkeypatch.setattr(machines.placement, "_me", bytes(16))  # the holder that would take over
-        monkeypatch.setattr(machines.placement, "wanted_copies", lambda _: 9)
+        monkeypatch.setattr(machines.copy_counts, "wanted", lambda _: 9)
         machines.repair.on_new_current_version(held, world.nodes[index].clock())
         assert KEY.text not in [short.artifact for short in machines.repair.under_replicated(0.0)]
 

@@ -4,26 +4,28 @@ A trainer publishes `step-100` under `copies: 2`. Its chosen holders (`Wants.cho
 unasked. If copies are still missing, repair or a drain sends other peers an *offer*: an invitation to
 download it.
 
-Copies are counted by failure domain (`Candidate.failure_domain`), so nodes that share a disk get one offer. A
-zone is a group of nodes that may fail together. One copy should be outside the author's zone, on a node that
-is not ephemeral (a *lasting* one).
+`copy_counts.py` says which peers could take a missing copy, and this module puts them in order. A zone is a
+group of nodes that may fail together. One copy should be outside the author's zone, on a node that is not
+ephemeral (a *lasting* one).
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Container, Iterable
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import NEVER, Draw, Out
+from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import selects
 from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weighted_sampling import sample
 from ringgossip.protocol.policy.weights import push_weight
+from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts, one_per_domain
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
@@ -45,16 +47,17 @@ class Offering:
         rules: Rules,
         placement: Placement,
         wants: Wants,
+        copy_counts: CopyCounts,
         rng: Draw,
     ) -> None:
         self._me = membership.me
         self._catalog = rules.catalog
-        self._membership = membership
         self._dialing = dialing
         self._outbox = unsent
         self._rules = rules
         self._placement = placement
         self._wants = wants
+        self._copy_counts = copy_counts
         self._rng = rng
         self._declined: dict[tuple[ArtifactKey, PeerId], None] = {}  # offers for which a peer had no room
 
@@ -72,11 +75,10 @@ class Offering:
         `insist`: also offer it to peers that the placement rules did not choose, at high priority.
         `linked`: offer it only to peers with an open link, which can download it immediately.
         """
-        covered_domains = self._placement.other_domains(record)
         chosen = self._wants.chosen_holder_ids(record)
         pool: dict[PeerId, Candidate] = {}
-        for receiver in self._placement.receivers(record):
-            if receiver.peer in tried or receiver.failure_domain in covered_domains:
+        for receiver in self._copy_counts.receivers(record):
+            if receiver.peer in tried:
                 continue
             if not insist and receiver.peer not in chosen:
                 continue
@@ -85,16 +87,11 @@ class Offering:
             pool[receiver.peer] = receiver
 
         priority = self._offer_priority(insist)
+        ranked = [pool[peer] for peer in self._rank_receivers(record, pool.values(), insist)]
         out: Out = []
-        for peer in self._rank_receivers(record, pool.values(), insist):
-            if count <= 0:
-                break
-            if pool[peer].failure_domain in covered_domains:
-                continue  # A node that shares its disk has just got an offer.
-            covered_domains.add(pool[peer].failure_domain)
-            tried[peer] = None
-            count -= 1
-            out += self.offer_to(peer, record, insist, priority, backup)
+        for receiver in one_per_domain(ranked, count):
+            tried[receiver.peer] = None
+            out += self.offer_to(receiver.peer, record, insist, priority, backup)
         return out
 
     def _offer_priority(self, insist: bool) -> str:
@@ -135,6 +132,26 @@ class Offering:
         weights = {peer: push_weight(member).value for peer, member in pool.items()}
         shuffled = sample(weights, len(pool), self._rng)
         return sorted(shuffled, key=drawbacks)
+
+    def in_fixed_order(
+        self, record: Record, receivers: Iterable[Candidate], under_way: Container[PeerId]
+    ) -> list[Candidate]:
+        """Order the receivers of an older version, the best holder first.
+
+        Nothing is drawn. Each new holder may take the repair over, and must then choose the same nodes: a
+        needless copy of an older version would stay for good. `under_way` have had our offer already.
+        """
+
+        def drawbacks(member: Candidate) -> tuple[bool, bool, bool, bool, float]:
+            return (
+                member.peer not in under_way,
+                member.ephemeral,
+                member.crowded,
+                not selects(member, record),
+                -rendezvous(record.key.hash, member.peer, 1.0),
+            )
+
+        return sorted(receivers, key=drawbacks)
 
     def offer_to(
         self, peer: PeerId, record: Record, insist: bool, priority: str = "normal", backup: bool = True
@@ -177,36 +194,11 @@ class Offering:
     # --- the copy outside the author's zone ---------------------------------------------------------
 
     def outside_receivers(self, record: Record) -> list[PeerId]:
-        """Return the lasting nodes that could hold the missing copy outside the author's zone.
-
-        Empty if that copy exists, is not wanted, or is another peer's responsibility.
-        """
-        author = self._placement.author_of(record)
-        if author is None or not author.zone or not self._rules.settings.copies_of(record.kind):
+        """Return the `CopyCounts.outside_receivers` of a current version, if its repair is our task."""
+        receivers = self._copy_counts.outside_receivers(record)
+        if not receivers or not self._placement.is_responsible_for(record):
             return []
-        if self._has_copy_outside(record, author.zone):
-            return []
-        is_kind_repaired = self._rules.plan(record.kind).interval != NEVER
-        if not is_kind_repaired or not self._placement.is_responsible_for(record):
-            return []
-        if self._rules.census_of(record).has_no_holder_outside(author.zone):
-            return []  # Spares a cluster with one zone the search below, for every version in every cycle.
-        return [
-            member.peer
-            for member in self._placement.receivers(record)
-            if member.is_outside(author.zone) and not member.ephemeral
-        ]
-
-    def _has_copy_outside(self, record: Record, zone: str) -> bool:
-        """Return whether a holder outside `zone` is alive, only recently lost, or expected back."""
-        alive = self._membership.alive()
-        holders = [
-            peer
-            for peer in self._placement.holders(record)
-            if peer in alive or self._rules.is_in_grace_period(peer)
-        ]
-        holders += self._wants.awaited_holders(record)
-        return any(member.is_outside(zone) for member in self._placement.known_members(holders))
+        return [member.peer for member in receivers]
 
     def offer_outside(self, record: Record, insist: bool) -> Out:
         """Offer a version to one of `outside_receivers`, preferring a chosen holder unless `insist`."""

@@ -96,17 +96,6 @@ class Wants:
         current = self._placement.current_version(record)
         return self._absent_holders.awaited_holders(current or record)
 
-    def awaited_copies(self, record: Record) -> int:
-        """Return the number of awaited holders that `Placement.copy_count` leaves out.
-
-        An *awaited* holder is offline but expected back, as in a reboot, so its copy is not replaced yet.
-        `Placement.copy_count` counts it only during a grace period (`Rules.is_in_grace_period`).
-        """
-        uncounted = [
-            peer for peer in self.awaited_holders(record) if not self._rules.is_in_grace_period(peer)
-        ]
-        return len(uncounted)
-
     def verdict_for(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
         """Return why a member wants a version, or why not, using only what all peers know."""
         unlisted = self._catalog.unlisted(record)

@@ -1,7 +1,7 @@
-"""Find the copies of a version, and compute how many are wanted and which members could hold another.
+"""Find the copies of a version, and the members that could hold another.
 
-A trainer publishes `step-100` under `copies: 2`. This module counts its copies, `required_copies.py` decides
-whether they are enough, and `assignment/offering.py` invites more holders.
+A trainer publishes `step-100` under `copies: 2`. This module finds its holders. `required_copies.py` decides
+whether they are enough for a removal, and `assignment/copy_counts.py` whether repair makes more.
 
 Not all copies are equal:
 
@@ -17,7 +17,7 @@ number, and `root` the hash of the content. Messages name a version by its *entr
 sequence and root. An artifact's *visible* version is the newest complete one on this node.
 """
 
-from collections.abc import Container, Hashable, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
@@ -44,7 +44,6 @@ from ringgossip.protocol.replicas.holdings.required_copies import (
     Holder,
     Purpose,
     are_enough,
-    useful_domains,
 )
 
 
@@ -364,30 +363,12 @@ class Placement:
         """Like `copies_on_nodes`, with the bucket's copy."""
         return [*self.copies_on_nodes(record, holders), Copy(BUCKET, self.bucket_evidence(record))]
 
-    def other_domains(self, record: Record) -> set[Hashable]:
-        """Return the other failure domains whose copies count for repair."""
-        alive = self._membership.alive()
-        # Count a recently lost peer too: it usually comes back.
-        peers = (
-            peer
-            for peer in self._replica_map.holders_of_this_or_later(record)
-            if peer in alive or self._rules.is_in_grace_period(peer)
-        )
-        copies = self.copies_on_nodes(record, self.known_members(peers))
-        if self.bucket.has(record):
-            copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
-        return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().failure_domain}
-
     def author_of(self, record: Record) -> Candidate | None:
         """Return the member that has the name of a version's author; None if no such member is known."""
         author = self._membership.peer_named(record.origin)
         if author is None:
             return None
         return self._rules.candidate(author)
-
-    def copy_count(self, record: Record) -> int:
-        """Return the number of other failure domains that hold this or a later version."""
-        return len(self.other_domains(record))
 
     def is_lasting(self, peer: PeerId) -> bool:
         """Return whether a member is known and not ephemeral."""
@@ -407,19 +388,6 @@ class Placement:
         if holds_replica and not self._rules.is_leaving:
             holders.append(self._rules.myself())
         return are_enough(purpose, self.copies_with_bucket(record, holders))
-
-    def wanted_copies(self, record: Record) -> int:
-        """Return the target number of copies in other failure domains."""
-        copies = self._rules.settings.copies_of(record.kind)
-        if record.origin == self._name:
-            copies = max(copies, self._rules.plan(record.kind).copies)
-        else:
-            copies = max(0, copies - 1)  # Our own copy counts toward the target.
-        if not self.skips_spots(record):
-            return copies
-        # Copies that only ephemeral nodes could hold are not missing. The census counts the possible holders.
-        census = self._rules.census_of(record)
-        return census.cap_at_non_spots(copies, (self._name, record.origin))
 
     def skips_spots(self, record: Record) -> bool:
         """Return whether this is a file that keeps changing, such as a database, and a lasting node holds it.
@@ -442,22 +410,20 @@ class Placement:
             return False
         return peer not in self._holders_of_current(record)
 
-    def attainable_copies(self, record: Record) -> int:
-        """Return how many of the wanted copies are possible with the members that are alive now."""
-        domains = self.other_domains(record)
-        domains.update(receiver.failure_domain for receiver in self.receivers(record))
-        if self.bucket.takes(record.kind) or self.bucket.serves(record):
-            domains.add(BUCKET)
-        return min(self.wanted_copies(record), len(domains))
-
     def knows_others(self) -> bool:
         """Return whether any other member is known, alive or not."""
         return len(self._membership.members()) > 1
 
     def max_copies(self, kind: str) -> int:
         """Return how many other failure domains could hold a copy if all lasting members were alive."""
+        domains = {member.failure_domain for member in self.possible_holders(kind)}
+        if self.bucket.takes(kind):
+            return len(domains) + 1
+        return len(domains)
+
+    def possible_holders(self, kind: str) -> Iterator[Candidate]:
+        """Yield the other members that could hold a kind, if they were alive and had room."""
         me = self._rules.myself()
-        domains: set[Hashable] = set()
         for member in self._membership.members():
             if member.peer == self._me:
                 continue
@@ -475,10 +441,7 @@ class Placement:
             # A peer with a full disk counts, so its missing copy is reported. One barred by a rule does not.
             is_disk_full = isinstance(verdict, No) and verdict.code == "disk"
             if verdict or is_disk_full:
-                domains.add(candidate.failure_domain)
-        if self.bucket.takes(kind):
-            return len(domains) + 1
-        return len(domains)
+                yield candidate
 
     def is_last_copy_outside_zone(self, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether ours is the only lasting copy outside the author's zone, given the other holders."""
@@ -537,21 +500,20 @@ class Placement:
     def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
         me = self._rules.myself()
+        others = self.known_members(peer for peer in self._membership.alive() if peer != self._me)
+        takers = self.members_that_may_take(record, others)
+        return [member for member in takers if may_push(me, member, record.kind)]
+
+    def members_that_may_take(self, record: Record, members: Iterable[Candidate]) -> Iterator[Candidate]:
+        """Leave out a version's author, the spots that repair skips, and the members that may not read it."""
         skips_spots = not self.draining and self.skips_spots(record)
-        receivers = []
-        for peer in self._membership.alive():
-            if peer == self._me:
+        for member in members:
+            if member.name == record.origin:
                 continue
-            candidate = self._rules.candidate(peer)
-            if candidate is None or candidate.name == record.origin:
+            if skips_spots and is_spot(member, record.kind):
                 continue
-            if skips_spots and is_spot(candidate, record.kind):
-                continue
-            if candidate.reader is not None and not candidate.reader.may_read(*record.key):
-                continue
-            if may_push(me, candidate, record.kind):
-                receivers.append(candidate)
-        return receivers
+            if member.reader is None or member.reader.may_read(*record.key):
+                yield member
 
     def author_as_last_resort(self, record: Record) -> Candidate | None:
         """Return the author of an offloaded version, if it would take that back as a backup copy.

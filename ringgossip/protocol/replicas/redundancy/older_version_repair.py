@@ -9,7 +9,8 @@ copy of the older one. Instead, the running holder with the lowest peer id offer
 `descent(earlier, later)` says how two versions relate. Its `is_separate` is true if they are different files
 that had the same name, like two epochs, so that each needs its own copies.
 
-These versions are offered until `copies` disks have them. Such an offer is marked as `needed`:
+These versions are offered until `copies` disks have them, one of them outside the author's zone
+(`assignment/copy_counts.py`). Such an offer is marked as `needed`:
 
 - An earlier epoch.
 - An offloaded version: its author deleted the file, and relies on the cluster to keep it.
@@ -28,6 +29,7 @@ A receiver keeps games and offloaded files as predecessors. It remembers those t
 fetch them in a loop.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -38,13 +40,11 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.policy.census import selects
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
-from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
+from ringgossip.protocol.replicas.assignment.copy_counts import Older, one_per_domain
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.removal.eviction import Eviction
@@ -58,6 +58,7 @@ _BACKLOG_INTERVAL: Final = 3.0  # the same after a round that reached `_MAX_OFFE
 _RENEW_INTERVAL: Final = 1.0  # seconds; a request to `OlderVersionLookup.fetch` lapses unless it is repeated
 _FETCH_TIMEOUT: Final = 90.0  # seconds without progress or a new offer until a download ends
 _DECLINE_COOLDOWN: Final = 600.0  # seconds until a peer that declined gets another offer
+_OUTSIDE_DELAY: Final = 120.0  # seconds without a copy outside the zone until one more copy is made for it
 _MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
 # Why we removed a version. These values are persisted, in the flag `had SEQUENCE`.
@@ -82,6 +83,7 @@ class _Answers:
     declined_until: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
     last_offer_needed: dict[PeerId, bool] = field(default_factory=dict)  # for each peer that got an offer
     holder_count: int = 0  # the living nodes that had this version in the last round
+    only_in_zone_since: float = NEVER  # since when no node outside the author's zone is known to have it
 
     def is_in_cooldown(self, peer: PeerId, now: float, *, is_needed: bool) -> bool:
         """Return whether a peer has declined this sort of offer, and may not get it again yet."""
@@ -138,7 +140,6 @@ class OlderVersionRepair:
         older_versions: OlderVersionLookup,
         guard: Guard,
         eviction: Eviction,
-        absent_holders: AbsentHolders,
         flags: flag_rows.FlagRows,
     ) -> None:
         self._me = context.membership.me
@@ -151,12 +152,13 @@ class OlderVersionRepair:
         self._endings = context.endings  # knows whether a version has expired or was withdrawn
         self._replica_map = context.replica_map
         self._placement = context.placement
+        self._copy_counts = context.copy_counts
+        self._offering = context.offering
         self._transfer = context.transfer
         self._older_versions = older_versions
         self._older_records = context.older_records
         self._guard = guard  # lists our copies that have data which the newest version may lack
         self._eviction = eviction
-        self._absent_holders = absent_holders
         # artifact -> `_removal_key` -> why we removed it
         self._removal_reasons = flag_rows.removed_versions(flags)
         self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
@@ -164,6 +166,7 @@ class OlderVersionRepair:
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
         self._under_replicated: list[Short] = []  # the versions that had too few copies in the last round
+        self._repairable_count = 0
         self._offers_left = _MAX_OFFERS  # how many more versions this round may offer
         self._offer_at = NEVER
         self._renew_at = NEVER
@@ -183,18 +186,18 @@ class OlderVersionRepair:
         self._to_hand_over[record.key, record.sequence] = None
         return [flag_rows.store_unsent_predecessor(record.key, record.sequence, is_held=True)]
 
-    def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
+    def _advance_hand_over(self, copy: _OlderCopy, now: float) -> Out:
         """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them.
 
         The disk need not be full. `Cause.NO_ROOM` selects the guard's rule for a copy that we hold only for
         others: it may go once enough of them have promised to keep theirs. Unlike with `Cause.SURPLUS`,
         `Eviction` also opens links to get those promises.
         """
-        removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
+        removal = RemoveCopy(copy.record, Cause.NO_ROOM, "another node has its deleted games now")
         removal_requests = self._eviction.release(removal, now)
         if removal_requests:
             return removal_requests
-        return self._offer(record, newest, self._copies_wanted(record), now)
+        return self._offer(copy, self._missing_copies(copy), now)
 
     def _end_hand_overs(self, key: ArtifactKey) -> Out:
         """Clear the marks of `hand_over` for the versions of an artifact that are no longer here."""
@@ -235,67 +238,55 @@ class OlderVersionRepair:
                 copies.append(_OlderCopy(record, newest))
         return copies
 
-    def _failure_domains(self, record: Record) -> dict[object, None]:
-        """Return the other failure domains that have a version's data. The author's copy is ignored.
+    def _older(self, copy: _OlderCopy) -> Older:
+        """Return what `CopyCounts` needs to know about a version besides its record."""
+        answers = self._answers.get(entry_of(copy.record), _Answers())
+        return Older(copy.newest, answers.covered_by)
 
-        Nodes that share a disk have the same `failure_domain`, and count as one copy. The cluster's
-        object storage, `BUCKET`, is a failure domain too.
+    def _missing_copies(self, copy: _OlderCopy) -> int:
+        """Return how many more failure domains should hold a version; negative if too many do."""
+        older = self._older(copy)
+        return self._copy_counts.wanted(copy.record, older) - self._copy_counts.count(copy.record, older)
+
+    def _offer(self, copy: _OlderCopy, missing: int, now: float, outside: Collection[Candidate] = ()) -> Out:
+        """Offer a version to `missing` more disks, and to every possible collector.
+
+        If there are nodes in `outside`, one of them gets it, even if no copy is `missing`.
         """
-        answers = self._answers.get(entry_of(record), _Answers())
-        with_its_games = [*self._placement.peers_with_extract(record), *answers.covered_by]
-        domains: dict[object, None] = {}
-        for peer in self._placement.live_peers([*self._replica_map.holders(record), *with_its_games]):
-            holder = self._rules.candidate(peer)
-            if holder is not None and holder.name != record.origin:
-                domains[holder.failure_domain] = None
-        domains.pop(self._rules.myself().failure_domain, None)
-        if self._placement.bucket.serves(record):
-            domains[BUCKET] = None
-        return domains
-
-    def _copies_wanted(self, record: Record) -> int:
-        """Return how many other failure domains should hold a version."""
-        total = max(1, self._rules.settings.copies_of(record.kind))
-        if record.origin == self._rules.myself().name:
-            return total  # An author's copy does not count.
-        return total - 1  # Ours is one of them.
-
-    def _receivers(self, record: Record, newest: Record, now: float) -> list[Candidate]:
-        """Return the members that could take a version and lack it, in the order in which they get offers."""
-        answers = self._answers.get(entry_of(record), _Answers())
-        domains = self._failure_domains(record)
-        receivers = []
-        for node in self._placement.receivers(newest):
-            has_data = self._replica_map.has_copy(node.peer, record) or node.peer in answers.covered_by
-            if has_data or node.failure_domain in domains:
-                continue
-            if not answers.is_in_cooldown(node.peer, now, is_needed=True):
-                receivers.append(node)
-
-        def preference(node: Candidate) -> tuple[bool, bool, bool, bool, float]:
-            """Prefer a node whose copy is under way, then one that lasts, has room, and wants the data."""
-            wants_data = selects(node, record)
-            is_under_way = answers.last_offer_needed.get(node.peer, False)
-            tie_breaker = -rendezvous(record.key.hash, node.peer, 1.0)
-            return (not is_under_way, node.ephemeral, node.crowded, not wants_data, tie_breaker)
-
-        return sorted(receivers, key=preference)
-
-    def _offer(self, record: Record, newest: Record, copies: int, now: float) -> Out:
-        """Offer a version to enough nodes to reach `copies` other disks, and to every possible collector."""
-        domains = self._failure_domains(record)
+        record = copy.record
+        answers = self._answers.setdefault(entry_of(record), _Answers())
+        receivers = [
+            member
+            for member in self._copy_counts.receivers(record, self._older(copy))
+            if not answers.is_in_cooldown(member.peer, now, is_needed=True)
+        ]
+        under_way = [peer for peer, was_needed in answers.last_offer_needed.items() if was_needed]
+        receivers = self._offering.in_fixed_order(record, receivers, under_way)
+        first = self._best_outside(record, [member for member in receivers if member in outside], under_way)
+        needed = one_per_domain([*first, *receivers], max(missing, len(first)))
         out: Out = []
-        for node in self._receivers(record, newest, now):
-            answers = self._answers.setdefault(entry_of(record), _Answers())
-            is_needed = len(domains) < copies and node.failure_domain not in domains
-            might_collect = _is_database(record) and selects(node, record)
-            if is_needed:
-                domains[node.failure_domain] = None  # Assume that it accepts.
-            elif not might_collect or answers.is_in_cooldown(node.peer, now, is_needed=False):
-                continue
-            answers.last_offer_needed[node.peer] = is_needed
-            out += self._outbox.say(node.peer, EarlierOffer(record.packed, is_needed))
+        for member in receivers:
+            is_needed = member in needed
+            might_collect = _is_database(record) and selects(member, record)
+            if is_needed or (might_collect and not answers.is_in_cooldown(member.peer, now, is_needed=False)):
+                answers.last_offer_needed[member.peer] = is_needed
+                out += self._outbox.say(member.peer, EarlierOffer(record.packed, is_needed))
         return out
+
+    def _best_outside(
+        self, record: Record, receivers: list[Candidate], under_way: Collection[PeerId]
+    ) -> list[Candidate]:
+        """Return the one of these ordered receivers that gets the copy outside the zone; [] if there is none.
+
+        The backup holder there often has a slightly earlier state of the same file. Ours replaces that one,
+        whereas on another node it would be one more database.
+        """
+
+        def drawbacks(member: Candidate) -> tuple[bool, bool]:
+            is_holder = self._replica_map.has_any_version(member.peer, record.key.hash)
+            return member.peer not in under_way, not is_holder
+
+        return sorted(receivers, key=drawbacks)[:1]
 
     def on_offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> None:
         """Record a peer's answer to our offer of the version that `entry` names.
@@ -345,7 +336,7 @@ class OlderVersionRepair:
             if is_earlier and descent(record, newest).is_separate:
                 separate.append(copy)
             elif (record.key, record.sequence) in self._to_hand_over:
-                out += self._advance_hand_over(record, newest, now)
+                out += self._advance_hand_over(copy, now)
             elif is_earlier and self._may_be_evicted(record):
                 evictable.append(copy)
             elif is_earlier and _is_database(record):
@@ -354,7 +345,7 @@ class OlderVersionRepair:
         out += self._offer_missing_copies(last_saves + separate + evictable, now)
         for copy in last_saves + separate:
             if is_replicated_when_old(copy.record):
-                out += self._release_if_ours(copy.record, now)
+                out += self._release_if_ours(copy, now)
         out += self._offer_to_collectors(cleaned_up, now)
         if self._offers_left == 0:
             self._offer_at = now + _BACKLOG_INTERVAL
@@ -365,6 +356,7 @@ class OlderVersionRepair:
         entries = {entry_of(copy.record) for copy in copies}
         self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
         self._under_replicated = []
+        self._repairable_count = 0
         self._offers_left = _MAX_OFFERS
         if copies:
             self._offer_at = now + _ROUND_INTERVAL
@@ -379,25 +371,45 @@ class OlderVersionRepair:
             self._doubt_answers_after_loss(record)
             if not self._is_responsible_for(record):
                 continue
-            self._note_if_under_replicated(record)
+            older = self._older(copy)
+            outside = self._copy_counts.outside_receivers(record, older)
+            self._note_if_under_replicated(record, older)
+            if outside or self._copy_counts.could_have_more(record, older):
+                self._repairable_count += 1
+            # Do not replace a holder yet that may only be rebooting.
+            missing = self._missing_copies(copy) - self._copy_counts.awaited(record, older)
+            is_due_outside = self._time_lack_outside(record, bool(outside), now)
+            if missing <= 0 and not is_due_outside:
+                outside = []
             if self._offers_left > 0:
-                # Do not replace a holder yet that may only be rebooting.
-                awaited = self._absent_holders.awaited_holders_of_earlier(record)
-                wanted = self._copies_wanted(record) - len(awaited)
-                out += self._spend_offer(copy, now, copies_wanted=wanted)
+                out += self._spend_offer(copy, missing, now, outside)
         return out
+
+    def _time_lack_outside(self, record: Record, is_lacking: bool, now: float) -> bool:
+        """Return whether a version has lacked its copy outside the author's zone for `_OUTSIDE_DELAY`.
+
+        Its holder there may only be restarting. After our own start, we have not heard yet what it holds.
+        """
+        answers = self._answers.setdefault(entry_of(record), _Answers())
+        if is_lacking:
+            answers.only_in_zone_since = min(answers.only_in_zone_since, now)
+        else:
+            answers.only_in_zone_since = NEVER
+        return now >= answers.only_in_zone_since + _OUTSIDE_DELAY
 
     def _offer_to_collectors(self, copies: list[_OlderCopy], now: float) -> Out:
         """Offer versions that need no further copy, so that only collectors accept them."""
         out: Out = []
         for copy in copies:
             if self._offers_left > 0 and self._is_responsible_for(copy.record):
-                out += self._spend_offer(copy, now, copies_wanted=0)
+                out += self._spend_offer(copy, 0, now)
         return out
 
-    def _spend_offer(self, copy: _OlderCopy, now: float, *, copies_wanted: int) -> Out:
+    def _spend_offer(
+        self, copy: _OlderCopy, missing: int, now: float, outside: Collection[Candidate] = ()
+    ) -> Out:
         """Offer a version, and count it toward this round's limit if anything was sent."""
-        offers = self._offer(copy.record, copy.newest, copies_wanted, now)
+        offers = self._offer(copy, missing, now, outside)
         if offers:
             self._offers_left -= 1
         return offers
@@ -444,10 +456,10 @@ class OlderVersionRepair:
         holders = self._placement.live_peers(self._replica_map.holders(record))
         return all(self._me <= peer for peer in holders)
 
-    def _note_if_under_replicated(self, record: Record) -> None:
+    def _note_if_under_replicated(self, record: Record, older: Older) -> None:
         """Add a version to `_under_replicated` if it has too few copies."""
-        copies = len(self._failure_domains(record))
-        wanted = self._copies_wanted(record)
+        copies = self._copy_counts.count(record, older)
+        wanted = self._copy_counts.wanted(record, older)
         if copies < wanted:
             name = f"{record.key.text}@{record.sequence}"
             # Quality and age are not tracked for earlier versions.
@@ -457,11 +469,16 @@ class OlderVersionRepair:
         """Return the earlier versions that were below their wanted number of copies in the last round."""
         return self._under_replicated
 
-    def _release_if_ours(self, record: Record, now: float) -> Out:
+    def repairable_count(self) -> int:
+        """Return how many earlier versions lacked a copy in the last round that the cluster could hold."""
+        return self._repairable_count
+
+    def _release_if_ours(self, copy: _OlderCopy, now: float) -> Out:
         """Begin to remove our snapshot of a file that our program has recreated, once others hold it."""
+        record = copy.record
         if not self._versions.is_ours(record) or self._versions.is_leased(record):
             return []
-        if len(self._failure_domains(record)) < self._copies_wanted(record):
+        if self._missing_copies(copy) > 0:
             return []
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
         return self._eviction.release(removal, now)

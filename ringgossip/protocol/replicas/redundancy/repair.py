@@ -106,9 +106,9 @@ class Repair:
         self._due_at_backups = due_at_backups
         self._settings = context.settings.replicas
         self._placement = context.placement
+        self._copy_counts = context.copy_counts
         self._offering = context.offering
         self._rules = context.rules
-        self._wants = context.wants
         self._versions = context.versions
         self._serving = context.serving
         self._rng = context.rng
@@ -182,19 +182,19 @@ class Repair:
             self.stop_tracking(record.key)
             return None
         copies = self._count_copies(record, now)
-        if copies >= self._placement.wanted_copies(record):
+        if copies >= self._copy_counts.wanted(record):
             self.stop_tracking(record.key)
             return None
         return self._track(record, copies, now)
 
     def _count_copies(self, record: Record, now: float) -> int:
         """Return how many copies of a version count toward its target."""
-        copies = self._placement.copy_count(record)
+        copies = self._copy_counts.count(record)
         due = self._due_at_backups(record, now)
         if due is not record and copies >= self._rules.plan(record.kind).copies:
             # Backup holders get a growing database only in batches, so they often lack its newest version.
             # Once the urgent copies exist, count the older version that they should have by now.
-            return self._placement.copy_count(due)
+            return self._copy_counts.count(due)
         return copies
 
     def _track(self, record: Record, copies: int, now: float) -> _Item:
@@ -220,9 +220,9 @@ class Repair:
         The copies of awaited holders are not replaced, unless the version then lacks urgent copies.
         """
         record = item.record
-        wanted = self._placement.wanted_copies(record)
+        wanted = self._copy_counts.wanted(record)
         urgent = min(wanted, self._rules.plan(record.kind).copies)
-        not_awaited = wanted - self._wants.awaited_copies(record)
+        not_awaited = wanted - self._copy_counts.awaited(record)
         wanted_now = max(urgent, not_awaited)
         return max(0, wanted_now - item.copies)
 
@@ -456,7 +456,7 @@ class Repair:
         kinds = [
             kind
             for kind, record in sample_by_kind.items()
-            if self._placement.wanted_copies(record) > self._placement.max_copies(kind)
+            if self._copy_counts.wanted(record) > self._placement.max_copies(kind)
         ]
         if not kinds:
             return []
@@ -569,7 +569,7 @@ class Repair:
         set_of = self._rules.catalog.set_of
         sample_by_set = {set_of(item.record): item.record for item in alone}
         copyable_sets = {
-            set_ for set_, record in sample_by_set.items() if self._placement.attainable_copies(record)
+            set_ for set_, record in sample_by_set.items() if self._copy_counts.attainable(record)
         }
         copyable = [item for item in alone if set_of(item.record) in copyable_sets]
         copyable.sort(key=lambda item: now - item.copied_at, reverse=True)
@@ -605,7 +605,7 @@ class Repair:
                 artifact=item.record.key.text,
                 sequence=item.record.sequence,
                 copies=item.copies,
-                wanted=self._placement.wanted_copies(item.record),
+                wanted=self._copy_counts.wanted(item.record),
                 quality=item.quality,
                 age=now - item.since,
             )

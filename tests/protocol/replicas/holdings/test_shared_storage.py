@@ -60,7 +60,7 @@ def test_one_member_downloads_and_the_other_shows_its_file() -> None:
     view = core(world, other).query.artifact_view(found.record)
     assert (view.complete, view.path, view.via) == (True, found.path, f"n{puller}")
     assert view.holders == tuple(sorted(["n0", "n3", f"n{puller}"])), "what is shown is no copy"
-    assert core(world, 0).machines.placement.copy_count(found.record) == 2
+    assert core(world, 0).machines.copy_counts.count(found.record) == 2
     sentence = core(world, other).query.explain(KEY, f"n{other}", 0.0).sentence
     assert says(sentence, f"at {found.path} ... shares with n{puller}")
 
@@ -77,7 +77,7 @@ def test_explain_counts_copies_per_disk() -> None:
         world.nodes[index].give(3, 0, peer.change_facts, shared)
     world.run(5.0)
     record = core(world, 0).machines.catalog.get(KEY)
-    assert record is not None and core(world, 0).machines.placement.copy_count(record) == 1
+    assert record is not None and core(world, 0).machines.copy_counts.count(record) == 1
     assert says(core(world, 0).query.explain(KEY, "n1", world.now).sentence, "on n0 ... 1 copy")
 
 
