@@ -32,6 +32,30 @@ def missing_game(
     With `only`, just these ids are checked. Raises `OperationFailed` if the schema of `path` does not
     identify games, and `sqlite3.Error` if it cannot be read or `stop` returns True.
     """
+    return _missing_game(path, others, only, stop, dropped=None)
+
+
+def dropped_columns(path: Path, others: Sequence[Version], game: Any, stop: Callable[[], bool]) -> list[str]:
+    """Return the columns, as `table.column`, for lack of which none of `others` contains a missing game.
+
+    Empty if the game differs in anything else, or is not there at all. This only explains a result of
+    `missing_game`, and raises the same errors.
+    """
+    for other in others:
+        dropped: list[str] = []
+        if _missing_game(path, [other], [game], stop, dropped) is None:
+            return dropped
+    return []
+
+
+def _missing_game(
+    path: Path,
+    others: Sequence[Version],
+    only: Sequence[Any],
+    stop: Callable[[], bool],
+    dropped: list[str] | None,
+) -> tuple[Any] | None:
+    """If `dropped` is a list, ignore the columns that another version lacks, and append them to it."""
     with closing(connect(_uri(path), 2**31 - 1)) as database:
         run = database.execute
         database.set_progress_handler(stop, 100_000)
@@ -53,7 +77,7 @@ def missing_game(
             for other in others:
                 with _attached(database, other.path) as theirs:
                     if theirs is not None:
-                        _match(database, shape, theirs, other.is_newer, compare)
+                        _match(database, shape, theirs, other.is_newer, compare, dropped)
             found: tuple[Any] | None = run("SELECT source_id FROM temp.unmatched LIMIT 1").fetchone()
             if found is not None:
                 return found
@@ -74,7 +98,14 @@ def _attached(database: sqlite3.Connection, path: Path) -> Iterator[Shape | None
         database.execute("DETACH other")
 
 
-def _match(database: sqlite3.Connection, shape: Shape, other: Shape, is_newer: bool, compare: bool) -> None:
+def _match(
+    database: sqlite3.Connection,
+    shape: Shape,
+    other: Shape,
+    is_newer: bool,
+    compare: bool,
+    dropped: list[str] | None,
+) -> None:
     """Remove from `temp.unmatched` the games that the attached version has."""
     run = database.execute
     run("DELETE FROM temp.plan")
@@ -85,15 +116,15 @@ def _match(database: sqlite3.Connection, shape: Shape, other: Shape, is_newer: b
     if compare:
         moves = moves_of(shape)
         if is_newer and moves is not None:
-            _drop_different(database, shape, other, moves, ["move_number", "move_json"])
+            _drop_different(database, shape, other, moves, ["move_number", "move_json"], dropped)
             # A finished game that has no moves is compared by its row in `games` instead.
             unplayed = f"plan.source_id NOT IN (SELECT plan.source_id FROM {shape.rows(moves, 'main')})"
             if any(same(column.name, "game_status") for column in shape.root.columns):
                 unplayed += f" AND lower(theirs.game_status) IN {tuple(sorted(FINISHED))}"
-            _drop_different(database, shape, other, shape.root, shape.root.carried(), unplayed)
+            _drop_different(database, shape, other, shape.root, shape.root.carried(), dropped, unplayed)
         else:
             for table in shape.tables():
-                _drop_different(database, shape, other, table, table.carried())
+                _drop_different(database, shape, other, table, table.carried(), dropped)
     run("DELETE FROM temp.unmatched WHERE source_id IN (SELECT source_id FROM temp.plan)")
 
 
@@ -103,11 +134,20 @@ def _drop_different(
     other: Shape,
     table: Table,
     columns: Sequence[str],
+    dropped: list[str] | None,
     where: str = "true",
 ) -> None:
     """Remove from `temp.plan` the games with a row in `table` that the attached version lacks."""
     twin = next((each for each in other.tables() if same(each.name, table.name)), None)
     names = set() if twin is None else {column.name.lower() for column in twin.columns}
+    if dropped is not None and twin is not None:
+        lacking = [name for name in columns if name.lower() not in names]
+        has_rows = database.execute(
+            f"SELECT 1 FROM {shape.rows(table, 'main')} WHERE {where} LIMIT 1"
+        ).fetchone()
+        if has_rows:
+            dropped += [f"{table.name}.{name}" for name in lacking]
+        columns = [name for name in columns if name not in lacking]
     if twin is not None and names.issuperset(map(str.lower, columns)) and twin.parent == table.parent:
         pairs = [(table.link, twin.link)] if not table.parent else []
         pairs += [(name, name) for name in columns]

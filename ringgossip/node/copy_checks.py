@@ -8,7 +8,8 @@ from threading import Event
 
 import trio
 
-from ringgossip.collecting.containment import Version, missing_game
+from ringgossip._base.text import names_text, printable
+from ringgossip.collecting.containment import Version, dropped_columns, missing_game
 from ringgossip.collecting.faults import describe
 from ringgossip.content.kinds.jsonl import is_start_of_any
 from ringgossip.content.record import Record
@@ -70,7 +71,8 @@ class CopyChecks:
     async def compare(self, effect: CompareGames) -> None:
         """Look for a game of a predecessor that the other versions lack."""
         try:
-            missing, problem = await self._missing(effect), ""
+            missing = await self._missing(effect)
+            problem = await self._dropped_columns(effect, missing) if missing else ""
         except (sqlite3.Error, OSError, OperationFailed, UnicodeError) as error:
             missing, problem = None, describe(error)
         self._host.perform(
@@ -106,3 +108,25 @@ class CopyChecks:
             partial(has_rows_of_its_own, paths[0], paths[1:], self.stop.is_set)
         )
         return ("",) if has_own_rows else ()
+
+    async def _dropped_columns(self, effect: CompareGames, missing: GameId) -> str:
+        """Return a sentence if a game counts as missing only because a migration has dropped a column."""
+        record = effect.record
+        path = self._store.path_of(record)
+        if path is None or missing == ("",):
+            return ""
+        versions = []
+        for other in effect.others:
+            if other_path := self._store.path_of(other):
+                versions.append(Version(other_path, other.sequence > record.sequence))
+        try:
+            columns = await self._pools.copiers.call(
+                partial(dropped_columns, path, versions, missing[0], self.stop.is_set)
+            )
+        except (sqlite3.Error, OSError, OperationFailed, UnicodeError):
+            return ""  # The other version was replaced meanwhile. The result of the comparison stands.
+        if not columns:
+            return ""
+        noun = "column" if len(columns) == 1 else "columns"
+        names = names_text([printable(column)[:100] for column in columns])
+        return f"it has the {noun} {names}, which the other versions of its games here lack"

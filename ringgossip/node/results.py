@@ -386,7 +386,7 @@ def kept_to_json(core: "PeerCore") -> dict[str, Any]:
 
 
 def _why_kept(record: Record, stays: WhyKept) -> str:
-    if not stays.witness:
+    if stays.reason:
         return stays.reason
     if not KINDS[record.kind].has_games:
         return FORKED

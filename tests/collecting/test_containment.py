@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.collecting.containment import Version, missing_game
+from ringgossip.collecting.containment import Version, dropped_columns, missing_game
 from ringgossip.errors import OperationFailed
 from tests.helpers.collected import make
 
@@ -35,6 +35,25 @@ def test_game_is_compared_by_content(tmp_path: Path, kept, other, is_newer: bool
     version = Version(make(tmp_path / "other.db", [1, 2, 3, 4], "", other), is_newer)
     assert missing_game(path, [version]) == (("g2",) if missing else None)
     assert missing_game(path, [version], only=["g1"]) is None
+
+
+DROP_WINNER = f"{NO_MOVES} ALTER TABLE games DROP winner;"
+
+
+@pytest.mark.parametrize(
+    ("other", "columns"),
+    [
+        (DROP_WINNER, ["games.winner"]),
+        (f"{NO_MOVES} ALTER TABLE games RENAME winner TO victor", ["games.winner"]),
+        (f"{DROP_WINNER} DELETE FROM games WHERE game_id = 'g2'", []),
+        (f"{DROP_WINNER} UPDATE games SET game_status = 'other'", []),
+    ],
+)
+def test_game_that_lacks_a_column_is_missing_for_that_reason(tmp_path: Path, other, columns) -> None:
+    path = make(tmp_path / "kept.db", [2], "", NO_MOVES)
+    others = [Version(make(tmp_path / "other.db", [2, 3], "", other), is_newer=True)]
+    assert missing_game(path, others) == ("g2",)
+    assert dropped_columns(path, others, "g2", stop=lambda: False) == columns
 
 
 def test_several_versions_cover_it_together(tmp_path: Path) -> None:

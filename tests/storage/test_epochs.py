@@ -17,6 +17,7 @@ from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.samples import (
     Continuity,
     Sample,
+    follow_renamed_columns,
     has_rows_of_its_own,
     is_begun_again,
     take_sample,
@@ -66,6 +67,7 @@ def verdict(
         earlier = Sample.unpack(take_sample(first, "one").pack())
         after = second if new else first
         after.executescript(change)
+        follow_renamed_columns(after, file, earlier)
         return is_begun_again(after, file, earlier, seen)
 
 
@@ -82,6 +84,47 @@ def test_new_games_under_the_same_ids_are_a_new_start(schema: str) -> None:
 )
 def test_pruning_scoring_and_migrating_are_no_new_start(schema: str, change: str) -> None:
     assert not verdict(SCHEMAS[schema], change, file="a copy")
+
+
+@pytest.mark.parametrize("seen", Continuity)
+@pytest.mark.parametrize("schema", SCHEMAS)
+@pytest.mark.parametrize("column", ["score", "game_status", "game_id"])
+def test_renamed_column_is_no_new_start(schema: str, column: str, seen: Continuity) -> None:
+    assert not verdict(SCHEMAS[schema], f"ALTER TABLE games RENAME {column} TO other", seen=seen)
+
+
+RENAME = "ALTER TABLE games RENAME body TO moves;"
+SCORED = SCHEMAS["rows"] + "UPDATE games SET score = game_id;"
+
+
+def test_renamed_column_beside_other_changes_is_no_new_start() -> None:
+    more = "ALTER TABLE games RENAME score TO points; ALTER TABLE games ADD note;"
+    more += "DELETE FROM games WHERE game_id < 99"
+    assert not verdict(SCORED, RENAME + more)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE games DROP score",
+        "ALTER TABLE games DROP score; ALTER TABLE games ADD points",
+        "ALTER TABLE games DROP body; ALTER TABLE games ADD moves",
+        RENAME + "ALTER TABLE games DROP score",
+        RENAME + "UPDATE games SET moves = 'other' WHERE game_id = 1",
+        RENAME + "DELETE FROM games",
+    ],
+)
+def test_doubtful_change_of_columns_is_a_new_start(change: str) -> None:
+    assert verdict(SCORED, change)
+
+
+def test_dropped_empty_column_is_not_taken_for_the_next_one() -> None:
+    empty = SCHEMAS["rows"] + "ALTER TABLE games ADD note;"
+    assert verdict(empty, "ALTER TABLE games DROP score; ALTER TABLE games ADD remark")
+
+
+def test_renamed_column_in_another_file_is_a_new_start() -> None:
+    assert verdict(SCORED, RENAME, file="another")
 
 
 def test_games_in_progress_may_change() -> None:
@@ -315,6 +358,16 @@ def test_games_count_as_deleted_once_their_moves_are(helper: type[SnapshotHelper
             sample = taken.sample
             since.append(taken.deletion.since)
     assert since == [0, 0, 1, 0]
+
+
+@pytest.mark.parametrize("beside", ["", SCHEMAS["rows"]], ids=["alone", "beside games"])
+def test_renamed_column_of_another_table_deletes_no_rows(tmp_path: Path, beside: str) -> None:
+    positions = beside + "CREATE TABLE positions(id INTEGER PRIMARY KEY, board);"
+    positions += fill_sql("positions", "i, randomblob(200)")
+    changes = ["ALTER TABLE positions RENAME board TO state", "ALTER TABLE positions DROP state"]
+    _, renamed, dropped = snapshots_after(tmp_path, positions, *changes)
+    assert not renamed.begun_again and not renamed.deletion.games
+    assert dropped.deletion.games
 
 
 def snapshots_after(

@@ -59,6 +59,7 @@ from ringgossip.storage.snapshots.samples import (
     deleted_rows,
     emptied_games,
     file_identity,
+    follow_renamed_columns,
     is_begun_again,
     lacks_sampled_game,
     take_sample,
@@ -130,6 +131,7 @@ class _Examiner:
         if self._earlier:
             continuity = self._known.continuity(self._earlier)
             earlier = Sample.unpack(self._earlier)
+            follow_renamed_columns(database, self._file, earlier)
             self.begun_again = is_begun_again(database, self._file, earlier, continuity)
             self._emptied = emptied_games(database, earlier)
             # Up to 0.5.0, a version has only its sample to compare with.

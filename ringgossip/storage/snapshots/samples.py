@@ -189,6 +189,22 @@ def take_sample(database: Queryable, file: str) -> Sample:
     return Sample(file)
 
 
+def follow_renamed_columns(database: Queryable, file: str, earlier: Sample) -> None:
+    """Give the columns in `earlier` the names that they have now, if this is the file that it was taken from.
+
+    A migration renames `note` to `remark`. The sampled rows could then no longer be read, and would all seem
+    to be gone. A table with any other change of its columns stays as it was sampled.
+    """
+    if not file or file != earlier.file:
+        return
+    for table in [earlier, *(earlier.tables or earlier.others)]:
+        with contextlib.suppress(sqlite3.Error, UnicodeError):
+            renamed = _with_new_names(database, table)
+            if renamed is not None:
+                table.columns = renamed.columns
+                table.key = renamed.key
+
+
 def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: Continuity) -> bool:
     """Return whether `database` does not continue the version that `earlier` was taken from."""
     if earlier.games is None:
@@ -479,7 +495,7 @@ def _read(database: Queryable, sample: Sample, key: Sequence[Any]) -> _Game | No
     status = [value for name, value in zip(sample.columns, row, strict=True) if name.lower() == "game_status"]
     # Without its zero bytes, the status is the same text in UTF-16.
     text = (status[0] or b"none").replace(b"\0", b"").decode("latin-1").lower() if status else ""
-    game = _Game(list(key), text in IN_PROGRESS, [None if value is None else _digest(value) for value in row])
+    game = _Game(list(key), text in IN_PROGRESS, list(map(_digest_of_value, row)))
     game.long_values = [column for column, value in enumerate(row) if len(value or b"") >= _PAYLOAD_BYTES]
     moves = _moves(database, sample, key[0], 2**63 - 1) if sample.link else []
     if len(moves) >= _MIN_MOVES and isinstance(moves[0][0], int):
@@ -494,6 +510,36 @@ def _missing_columns(database: Queryable, sample: Sample) -> set[int]:
     """Return the positions of the sampled columns whose names the table no longer has."""
     names = {name.lower() for name, _ in _columns(database, sample.table)}
     return {position for position, name in enumerate(sample.columns) if name.lower() not in names}
+
+
+def _with_new_names(database: Queryable, table: Sample) -> Sample | None:
+    """Return the sample under today's column names; None unless each missing column was renamed.
+
+    It was if a new column has its position, and its values in all finished sampled rows that are left.
+    """
+    missing = _missing_columns(database, table) if table.games else set()
+    if not missing:
+        return None
+    names = [name for name, _ in _columns(database, table.table)][: len(table.columns)]
+    if len(names) < len(table.columns):
+        return None
+    changed = {
+        position for position, name in enumerate(names) if name.lower() != table.columns[position].lower()
+    }
+    if changed != missing:
+        return None  # The later columns have moved up, because one was dropped.
+    new_names = {table.columns[position].lower(): names[position] for position in missing}
+    key = [new_names.get(name.lower(), name) for name in table.key]
+    renamed = msgspec.structs.replace(table, columns=names, key=key)
+    is_compared = False
+    for game in table.games or ():
+        now = None if game.in_progress else _row(database, renamed, game.key)
+        if now is None:
+            continue
+        if any(_digest_of_value(now[position]) != game.values[position] for position in missing):
+            return None
+        is_compared = True
+    return renamed if is_compared else None
 
 
 def _leave_out_columns(sample: Sample, positions: set[int]) -> None:
@@ -712,3 +758,7 @@ def _tail(column: str) -> str:
 
 def _digest(value: object) -> bytes:
     return hash_bytes(msgspec.msgpack.encode(value))[:8]
+
+
+def _digest_of_value(value: object) -> bytes | None:
+    return None if value is None else _digest(value)

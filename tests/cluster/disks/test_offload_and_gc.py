@@ -121,6 +121,15 @@ def test_predecessors_go_when_their_games_are_in_other_versions(cluster: Cluster
     assert kept["games/worker/a.db@2"] == Saying("game g6 ... no other version")
 
 
+def test_status_names_the_dropped_column_of_a_predecessor(cluster: Cluster, tmp_path: Path) -> None:
+    worker, holder = start(cluster, "worker", "holder")
+    for change in ("", "ALTER TABLE games DROP winner"):
+        path = make(tmp_path / "a.db", [1, 2, 3], "", f"DROP TABLE game_moves; {change}")
+        worker.client.publish("games", path, copies=1, timeout=TIMEOUT)
+    until(lambda: "it has the column games.winner, which" in run(holder, "status"), "the reason")
+    assert replica(holder, "a.db@1").exists()
+
+
 @pytest.mark.parametrize("name", ["final.pth", "final"])
 def test_offloaded_model_is_fetched_and_ended_after_its_name_was_reused(
     cluster: Cluster, tmp_path: Path, name: str

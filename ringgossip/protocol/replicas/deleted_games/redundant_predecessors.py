@@ -47,7 +47,7 @@ _OFFLOADED: Final = WhyKept(f"it was offloaded; {_REMEDY}")
 
 class _ComparisonResult(NamedTuple):
     missing: GameId | None  # a game that the other versions lack; empty if they lack none; None: no result
-    problem: str  # why the comparison failed; empty if it did not
+    problem: str  # why the comparison failed, or why `missing` counts as missing although its id is there
 
 
 # The other versions have every game looked for.
@@ -99,8 +99,8 @@ class RedundantPredecessors:
         """Handle the result of `CompareGames`, and take the round's next step.
 
         `missing` is a game that the other versions lack, `()` if they lack none, or None without a result.
-        `problem` says why the comparison failed. Returns the next comparison or removal; nothing at the
-        round's end.
+        `problem` says why the comparison failed, or explains `missing`. Returns the next comparison or
+        removal; nothing at the round's end.
         """
         return self._advance_round(_ComparisonResult(missing, problem), now)
 
@@ -236,12 +236,12 @@ class RedundantPredecessors:
         self, record: Record, result: _ComparisonResult, others: tuple[Record, ...]
     ) -> None:
         """Remember that a comparison has failed, or the game that `others` lack."""
-        if result.problem:
+        if result.missing:
+            checked = frozenset(other.root for other in others)
+            self._why_kept[record] = WhyKept(result.problem, witness=result.missing, checked=checked)
+        elif result.problem:
             reason = f"it cannot be compared: {result.problem}"
             self._why_kept[record] = WhyKept(reason, retry_at=self._now + _RETRY)
-        elif result.missing:
-            checked = frozenset(other.root for other in others)
-            self._why_kept[record] = WhyKept(reason="", witness=result.missing, checked=checked)
 
     def _propose_removal(
         self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()
