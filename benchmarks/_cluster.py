@@ -127,6 +127,7 @@ def cluster(
     waits_for_members: bool = True,
     want: str = "[games, models, npz]",
     timeout: float = 60.0,
+    python: str = "",
 ) -> Iterator[list[RunningPeer]]:
     """Run a cluster of `count` peers and yield them once they all see each other.
 
@@ -138,8 +139,9 @@ def cluster(
     - `seed`: the port of a running peer to join, instead of the first of these.
     - `waits_for_members`: false if the cluster has other members, so that their number is unknown.
     - `want`, `timeout`: the `want:` of each peer, unless it is empty, and the seconds for their start.
+    - `python`: that of an environment with another release, which then runs the peers.
     """
-    command = [sys.executable, "-m", "ringgossip"]
+    command = [python, "-I", "-m", "ringgossip"] if python else [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
     if not ca.exists():
         create_cluster(ca, "bench")

@@ -21,7 +21,7 @@ the entry of a deleted file has `is_away` set.
 
 import json
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
@@ -240,16 +240,18 @@ class Planner:
         self.dirty[slot] = None
         self._wake()
 
-    def all_keys(self) -> list[ArtifactKey]:
-        """Return the artifacts to mark for a check of the whole folder.
+    def all_keys(self, left_out: Container[ArtifactKey] = ()) -> list[ArtifactKey]:
+        """Return the artifacts to mark for a check of the whole folder, except those `left_out`.
 
         Withdrawn names follow the listed ones. If `step-100.pt` were removed before `step-200.pt` is
         delivered, a program could find neither. The delivered files are added, except sidecars, because
         `records` omits an expired record once it is archived, and its file may still have to be removed.
         """
         entries = (entry for entry in list(self.entries.values()) if entry.contents or entry.signature)
-        records = sorted(filter(self._needs_check, self.query.records()), key=lambda record: record.withdrawn)
-        return [record.key for record in records] + [entry.key for entry in entries if not entry.subject]
+        others = (record for record in self.query.records() if record.key not in left_out)
+        records = sorted(filter(self._needs_check, others), key=lambda record: record.withdrawn)
+        keys = [record.key for record in records] + [entry.key for entry in entries if not entry.subject]
+        return [key for key in dict.fromkeys(keys) if key not in left_out]
 
     def _needs_check(self, record: Record) -> bool:
         """Return False for games that are not here, and would be linked. Their arrival marks them.
@@ -353,6 +355,33 @@ class Planner:
         links = may_link(rule, mirrored) and not (is_of_a_save and link_would_run_ahead(record))
         links = links or (mirrored and stays_a_link(self.query, record, rule))
         return PutVersion(record, bundle, links and not must_copy, not_before, swap)
+
+    def is_up_to_date(self, slot: Slot, now: float, mirrored: bool) -> bool:
+        """Return whether a check of a slot would change nothing, provided that its path is as we left it.
+
+        A trainer starts again with 200,000 links to the JSON Lines of finished jobs. Only such links are
+        recognised. The check of a copy or of a database also refreshes what this process knows of its file.
+        """
+        entry = self.entry(slot)
+        rule = self.rule_for(slot)
+        if entry is None or rule is None or not entry.is_link or entry.is_away or entry.run_due:
+            return False
+        if self.entries.sidecars(slot.path):
+            return False
+        if rule.dedupes_games:
+            return False  # The user's own files may have changed.
+        if self.query.claimed_versions(entry.key)[1:] or self._has_rivals(slot):
+            return False  # A predecessor may need a second path, and rivals a warning.
+        decision = self.decide(slot, rule, now, mirrored)
+        if not isinstance(decision, PutVersion) or not decision.link or decision.swap.slots:
+            return False
+        record = decision.record
+        is_delivered = (record.key, record.sequence, record.stamp) == (entry.key, entry.sequence, entry.stamp)
+        return record.is_jsonl and is_delivered and entry.holds(record) and now >= decision.not_before
+
+    def _has_rivals(self, slot: Slot) -> bool:
+        """Return whether several authors, perhaps this node among them, have a name for this one path."""
+        return not slot.origin and len(self.query.named(slot.kind, slot.name)) > 1
 
     def _fit_to_save(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
         """Return the version that fits the rest of its save, and the batch to deliver it in.

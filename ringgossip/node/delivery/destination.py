@@ -3,12 +3,13 @@
 One task handles the slots that events have marked as dirty, in order, in the folder's own thread: a file
 server that hangs holds up nothing else. Small files go in batches, which share the waits for the disk. When
 nothing happens, the only work is a sweep that checks a fixed number of delivered paths per interval, and so
-finds those that another program deleted or modified.
+finds those that another program deleted or modified. A start checks every path, but plans no delivery for a
+link that is unchanged and up to date.
 """
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -260,7 +261,7 @@ class Destination:
     def _wake_up(self) -> None:
         self._wake.set()
 
-    async def mark_all(self) -> None:
+    async def mark_all(self, left_out: Container[ArtifactKey] = ()) -> None:
         """Schedule a check of all slots: after startup, a reload, or missed events."""
         self._is_laid_out = False
         self._announcer.newest.clear()
@@ -268,10 +269,48 @@ class Destination:
         self._wake.set()
         for slot in self._pending:
             self.planner.mark(slot)
-        for number, key in enumerate(self.planner.all_keys()):
+        for number, key in enumerate(self.planner.all_keys(left_out)):
             self.mark(key)
             if number % 1000 == 999:
                 await trio.lowlevel.checkpoint()
+
+    def _links_to_replicas(self, files: DeliveryFolder) -> dict[ArtifactKey, str]:
+        """Return the paths of the links to games in this data folder, by the ledger."""
+        ours = f"{self._engine.store.data}/"
+        return {
+            entry.key: path
+            for path, entry in list(files.ledger.entries.items())
+            if entry.is_link
+            and KINDS[entry.key.kind].has_games
+            and entry.contents[-1].target.startswith(ours)
+        }
+
+    async def _mark_outdated(self, files: DeliveryFolder, links: dict[ArtifactKey, str]) -> None:
+        """After startup, schedule a check of those links that need one. New files are delivered meanwhile."""
+        remaining = iter(links.items())
+        while batch := list(islice(remaining, _SWEEP_PATHS)):
+            changed = set(await self._thread.call(partial(files.changed, [path for _, path in batch])))
+            for key, path in batch:
+                slot = self.planner.slot_of(key)
+                if (
+                    slot is not None
+                    and slot.path == path
+                    and path not in changed
+                    and self._is_up_to_date(slot)
+                ):
+                    self._on_mark(key)
+                    self._note_for_keep(slot, self.planner.rule_for(slot))
+                else:
+                    self.mark(key)
+        links.clear()
+
+    def _is_up_to_date(self, slot: Slot) -> bool:
+        is_being_checked = (
+            slot in self.planner.dirty or slot in self._pending or slot in self._announcer.in_progress
+        )
+        if is_being_checked:
+            return False
+        return self.planner.is_up_to_date(slot, trio.current_time(), self._orders.is_mirrored(slot))
 
     @contextlib.contextmanager
     def watch(self, slot: Slot, recalls: bool) -> Iterator[trio.MemoryReceiveChannel[Path | None]]:
@@ -295,8 +334,10 @@ class Destination:
     async def run(self) -> None:
         """Deliver until cancelled."""
         files = await self._open_eventually()
-        await self.mark_all()
+        links = self._links_to_replicas(files)
+        await self.mark_all(left_out=links)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._mark_outdated, files, links)
             nursery.start_soon(self._fetch_older_versions)
             nursery.start_soon(self.second_paths.run)
             await self._deliver(files)
@@ -495,15 +536,22 @@ class Destination:
         else:
             await self._note_failure(slot, turn.pending or _Pending(0.0), turn.error)
         self._note_link(slot)
-        engine, planner = self._engine, self.planner
-        if engine.config.keep and turn.rule in planner.rules and turn.rule is not None:
-            entry, now = planner.entry(slot), trio.current_time()
-            links = may_link(turn.rule, self._orders.is_mirrored(slot))
-            engine.perform(engine.core.delivery_checked(planner, slot, entry, links, planner.is_there, now))
+        self._note_for_keep(slot, turn.rule)
         is_due = turn.waiters and slot not in self._pending
         found = await self._thread.call(partial(self._find, files, slot)) if is_due else None
         for waiter in turn.waiters:
             waiter.checks.send_nowait(found)
+
+    def _note_for_keep(self, slot: Slot, rule: DeliverRule | None) -> None:
+        """Report what a slot holds to the core, so that `keep:` does not evict what the folder needs."""
+        engine = self._engine
+        planner = self.planner
+        if engine.config.keep and rule is not None and rule in planner.rules:
+            links = may_link(rule, self._orders.is_mirrored(slot))
+            now = trio.current_time()
+            engine.perform(
+                engine.core.delivery_checked(planner, slot, planner.entry(slot), links, planner.is_there, now)
+            )
 
     def _note_link(self, slot: Slot) -> None:
         """Note whether a slot is a symlink to a file that its author deletes with its next version."""

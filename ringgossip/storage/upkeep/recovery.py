@@ -258,22 +258,29 @@ def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, list
     )
 
 
+def _possible_paths(
+    holdings: Holdings, row: tables.HoldingRow, is_file: bool
+) -> Iterator[tuple[PlaceKind, Path]]:
+    """Yield where a copy may be, beginning with the path in the index, which is nearly always right."""
+    record = row.record
+    kind = PlaceKind(row.place)
+    yield kind, holdings.layout.found(row.path)
+    if kind is PlaceKind.REPLICA and is_file:
+        # A newer version may have replaced it after it was linked to `<name>@<sequence>`.
+        yield PlaceKind.KEPT, holdings.layout.replica_path(*record.key, kept=record.sequence)
+    if kind in (PlaceKind.REPLICA, PlaceKind.KEPT):
+        yield PlaceKind.KEPT, holdings.layout.displaced_path(record)
+
+
 def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
     """Find a copy's file with the expected size, also at the name that an interrupted rename left."""
     record = row.record
     kind = PlaceKind(row.place)
-    candidates = [(kind, holdings.layout.found(row.path))]
     listing = holdings.copies.listing(record)
     if record.is_folder and listing is None:
         return None
-    if kind is PlaceKind.REPLICA and listing is None:
-        # A newer version may have replaced it after it was linked to `<name>@<sequence>`.
-        kept = holdings.layout.replica_path(*record.key, kept=record.sequence)
-        candidates.append((PlaceKind.KEPT, kept))
-    if kind in (PlaceKind.REPLICA, PlaceKind.KEPT):
-        candidates.append((PlaceKind.KEPT, holdings.layout.displaced_path(record)))
     place: Place | None = None
-    for as_kind, path in candidates:
+    for as_kind, path in _possible_paths(holdings, row, is_file=listing is None):
         found = _signature_at(path, listing, follow=kind is PlaceKind.USER)
         if found is not None and kind is PlaceKind.CHANGES and path.suffix == DENSE_SUFFIX:
             found = found._replace(size=record.size)
