@@ -14,6 +14,7 @@ from ringgossip.net.reverse_deltas import ReverseDeltas
 from ringgossip.protocol.core import SendChunk
 
 _MAX_BYTES = 16 * 2**20
+_ENTRY_BYTES = 400  # the memory of an entry besides its chunk. The delta of one new line has only about 70.
 
 # root, index, hash of the delta base, whether it is byte planes, whether it was made from verified bytes
 _Key = tuple[bytes, int, bytes, bool, bool]
@@ -104,11 +105,16 @@ class CompressedChunks:
         """Cache a compressed chunk for other requesters with the same delta `base`."""
         key = (root, index, base, planes.is_planes(compressed), is_verified)
         with self._lock:
-            self._bytes += len(compressed) - len(self._known.pop(key, b""))
+            self._forget(key)
             self._known[key] = compressed
+            self._bytes += len(compressed) + _ENTRY_BYTES
             self._used = True
             while self._bytes > _MAX_BYTES:
-                self._bytes -= len(self._known.popitem(last=False)[1])
+                self._forget(next(iter(self._known)))
+
+    def _forget(self, key: _Key) -> None:
+        if key in self._known:
+            self._bytes -= len(self._known.pop(key)) + _ENTRY_BYTES
 
     def rest(self) -> bool:
         """Clear the cache if it was unused since the last call; return whether it is empty."""

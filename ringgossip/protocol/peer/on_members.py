@@ -47,6 +47,7 @@ def on_member_down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.anti_entropy.member_down(notice.peer)
     m.dialing.forget(notice.peer)
     m.breakers.forget(notice.peer)
+    m.spreading.forget_gone_members()
     m.rules.on_member_down(notice.peer, notice.left, now)
     m.lost_versions.on_member_down(notice.peer, now)
     m.departed_holders.on_member_down(notice.peer, now)

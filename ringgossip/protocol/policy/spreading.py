@@ -67,6 +67,14 @@ class Spreading:
         chosen = push_targets(plan, candidates, weight, self._push_turns, self._rng)
         return [candidate.peer for candidate in chosen], out
 
+    def forget_gone_members(self) -> None:
+        """Forget the refusals of the peers that are no longer members, such as last week's spot instances."""
+        self._reported_refusals = {
+            (peer, kind): code
+            for (peer, kind), code in self._reported_refusals.items()
+            if self._member(peer) is not None
+        }
+
     def _report_refusals(self, kind: str) -> Out:
         """Emit `PushRefused`, once per reason, for each peer that wants this kind but refuses it now."""
         out = Out()
