@@ -305,8 +305,7 @@ class Index:
                 return found
             if found[0].record.withdrawn and not found[0].record.is_undoable_end:
                 return found
-            kind = KINDS.get(found[0].record.kind)
-            if kind is None or not kind.live:
+            if not KINDS[found[0].record.kind].live:
                 found += islice(versions, _MAX_HISTORY)
                 if len(found) <= _MAX_HISTORY:
                     return found

@@ -28,7 +28,7 @@ json_option: _Decorator = click.option(
 )
 
 # The last line of the help of commands that take a KIND.
-KINDS_HELP = f"KIND is one of {', '.join(KINDS)}."
+KINDS_HELP = f"KIND is one of {', '.join(KINDS)}, or a name of your own that a folder of the peer has."
 
 
 def data_option(command: Callable[..., Any]) -> Callable[..., Any]:

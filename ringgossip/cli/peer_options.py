@@ -10,8 +10,8 @@ import click
 
 from ringgossip.cli import last_start
 from ringgossip.cli.journal import Journal, log_option
-from ringgossip.cli.options import KINDS_HELP
 from ringgossip.errors import UsageError
+from ringgossip.kinds import KINDS
 
 if TYPE_CHECKING:
     from ringgossip.config import PeerConfig, ShareFolder
@@ -79,7 +79,12 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
         click.option(
             "--mirror", **folders, help="Like --share, and what your program rotates out of DIR expires."
         ),
-        click.option("--share", **folders, help=f"Publish the files in DIR; repeatable. {KINDS_HELP}"),
+        click.option(
+            "--share",
+            **folders,
+            help="Publish the files in DIR; repeatable. "
+            f"KIND is one of {', '.join(KINDS)}, or a name of your own.",
+        ),
     ):
         option(function)
     return function

@@ -60,7 +60,7 @@ from ringgossip.identity.tokens import (
     read_token,
     token_text,
 )
-from ringgossip.kinds import normalise_kind
+from ringgossip.kinds import kind_or_name
 from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
 from ringgossip.node.own_address import own_addresses
 
@@ -80,7 +80,8 @@ if TYPE_CHECKING:
     "--may",
     multiple=True,
     metavar="RIGHTS",
-    help="What joining machines may publish: kinds, name patterns, all or none. [default: games,npz]",
+    help="What joining machines may publish: kinds, name patterns, all or none. "
+    "[default: games,npz, and your own names that this machine delivers and does not share]",
 )
 @reads_option
 @peer_options
@@ -115,6 +116,7 @@ def start_command(
     if warning:
         journal.tell(warning, "warning")
     invitation = _Invitation(draft.data, ours, rights, journal, quiet=as_json)
+    invitation.default_may = _default_may(draft)
     invitation.check_rights()
     given = click.get_current_context().params
     invitation.mirrored = {"--deliver": given["share"] + given["mirror"], "--share": given["deliver"]}
@@ -127,6 +129,16 @@ def start_command(
             peer.monitor.first_contact.warn_while_alone(warning)
 
     return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, on_open)
+
+
+def _default_may(config: PeerConfig) -> tuple[str, ...]:
+    """Return what the token may publish unless --may is given.
+
+    With `--deliver rollouts=./in`, this machine waits for the others' rollouts. But if it also shares a name,
+    it may be their only intended author, as with the built-in `models`.
+    """
+    shared = {share.kind for share in config.share}
+    return (*(DEFAULT_RIGHTS or ()), *(kind for kind in config.named_kinds if kind not in shared))
 
 
 def _node_name() -> str:
@@ -194,6 +206,7 @@ class _Invitation:
         self._ours, self._rights, self._journal = ours, rights, journal
         self._say = journal.tell if quiet else partial(try_write, say)
         self._token: Token | None = None
+        self.default_may: Rights = DEFAULT_RIGHTS
         self.mirrored: Mapping[str, tuple[str, ...]] = {}  # the flags to suggest for the other machines
 
     def check_rights(self) -> None:
@@ -224,7 +237,7 @@ class _Invitation:
             )
             return
         is_replacement = bool(issued_tokens(self._authority))
-        rights: dict[str, Any] = {"may": DEFAULT_RIGHTS, **self._rights}
+        rights: dict[str, Any] = {"may": self.default_may, **self._rights}
         self._token = make_token(self._authority, validity=EXTENDED_VALIDITY, seeds=seeds, **rights)
         write_token(self._file, self._token.text(), self._authority)
         if is_replacement:
@@ -245,7 +258,7 @@ class _Invitation:
         refused: dict[str, list[str]] = {}
         for flag, values in self.mirrored.items():
             for value in values:
-                kind = normalise_kind(value.partition("=")[0])
+                kind = kind_or_name(value.partition("=")[0])
                 right = "reads" if flag == "--deliver" else "may"
                 if allows_kind(rights[right], kind):
                     words += [flag, value]

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag
+from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag, last_folder_flags
 from ringgossip._base.quoting import quoted
 from ringgossip.config.environment import (
     TOKEN_VARIABLE,
@@ -29,6 +29,7 @@ from ringgossip.config.environment import (
 )
 from ringgossip.config.hints import braces, empty_matches
 from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
+from ringgossip.config.named_kinds import check_kinds
 from ringgossip.config.settings import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.errors import ConfigError
 
@@ -86,6 +87,10 @@ def load_config(
         settings,
         origins={**settings.origins, **default_origins},
         notices=(*settings.notices, *slips(environment), *braces(settings)),
+    )
+    # `doctor` and `config show` read the file of a peer whose folders come from flags.
+    check_kinds(
+        settings, () if flags is not None else (flag.kind for flag in last_folder_flags(settings.data))
     )
     return _advertise_mapped_port(_apply_no_proxy(settings, environment), environment)
 

@@ -6,7 +6,7 @@ list of rules is a `section` class and one such field. Units are seconds and byt
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, dataclass, field
+from dataclasses import MISSING, dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from ringgossip.config.values import (
     SWITCH,
     SWITCH_OR_GLOBS,
     TEXT,
+    AllKinds,
     address,
     duration,
     one_of,
@@ -42,7 +43,7 @@ from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
 from ringgossip.filters import Filter, Globs, fits, is_excluded, may_fit_inside
 from ringgossip.identity import Address, check_cluster_name
-from ringgossip.kinds import KINDS, MAX_VERSIONS
+from ringgossip.kinds import KINDS, MAX_VERSIONS, is_named_kind
 from ringgossip.strategies import PLANS, strategy_words
 
 DEFAULT_COPIES = 3
@@ -120,7 +121,7 @@ _DEFAULT_SETTLE = _DefaultSettle(5)
 class ShareFolder:
     """A folder whose finished files are published."""
 
-    kind: str = key(KIND, ", ".join(KINDS))
+    kind: str = key(KIND, f"{', '.join(KINDS)}, or a name of your own")
     folder: Path = key(PATH, "where the files appear")
     match: Globs = key(GLOBS, "globs, one of which a file's path below the folder must match", default="*")
     # The default is an estimate: longer than a writer pauses on a slow disk, yet barely noticeable.
@@ -247,7 +248,7 @@ class ShareFolder:
 class DeliverRule:
     """Artifacts that are put into a folder, where programs look for them."""
 
-    kind: str = key(KIND, ", ".join(KINDS))
+    kind: str = key(KIND, f"{', '.join(KINDS)}, or a name of your own")
     folder: Path = key(PATH, "where the files are put; made if missing")
     match: Globs = key(GLOBS, "globs, one of which an artifact's name must match", default="*")
     link: bool | None = key(SWITCH, "symlinks to replicas, not copies; none: only for games", default=None)
@@ -441,7 +442,7 @@ class DiskRules:
 class Keep:
     """Limits on the replicas of one kind in the store. Source files never count. None means no limit."""
 
-    kind: str = key(KIND, ", ".join(KINDS))
+    kind: str = key(KIND, f"{', '.join(KINDS)}, or a name of your own")
     newest: int | None = key(whole(1, 10**9, "artifacts"), "artifacts kept, the newest", default=None)
     seconds: float | None = key(seconds(high=MAX_LIFETIME), "age at which to evict a copy", default=None)
     bytes: int | None = key(size(), "size of all copies together", default=None)
@@ -451,7 +452,7 @@ class Keep:
 class RetentionRule:
     """How long this node's own artifacts stay available in the whole cluster. None: no limit."""
 
-    kind: str = key(KIND, ", ".join(KINDS))
+    kind: str = key(KIND, f"{', '.join(KINDS)}, or a name of your own")
     match: Globs = key(GLOBS, "globs, one of which the artifact's name must match", default="*")
     versions: int | None = key(whole(1, MAX_VERSIONS, "versions"), "versions that holders keep", default=None)
     newest: int | None = key(whole(1, 10**9, "artifacts"), "matching names that stay", default=None)
@@ -780,6 +781,7 @@ class PeerConfig(Policy):
     def __post_init__(self) -> None:
         if not self.provider:
             object.__setattr__(self, "provider", provider_of(self.node))
+        self._add_named_kinds_to_all()
         for share in (one for one in self.share if one.after):
             if not any(one != share and one.folder == share.folder for one in self.share):
                 raise UsageError(
@@ -791,6 +793,27 @@ class PeerConfig(Policy):
                 raise UsageError(f"deliver: {rule.folder} overlaps with `data:`; choose another folder")
             if self.credentials.absolute().is_relative_to(rule.folder):
                 raise UsageError(f"deliver: {rule.folder} contains the credentials; choose another folder")
+
+    @property
+    def named_kinds(self) -> tuple[str, ...]:
+        """The kinds of `share` and `deliver` that the user has named, such as `rollouts`."""
+        kinds = [share.kind for share in self.share] + [rule.kind for rule in self.deliver]
+        return unique(filter(is_named_kind, kinds))
+
+    def _add_named_kinds_to_all(self) -> None:
+        """Extend each list of kinds for which the user has written `all`."""
+        named = self.named_kinds
+        if not named:
+            return
+
+        def extended(kinds: tuple[str, ...] | None) -> tuple[str, ...] | None:
+            return AllKinds(unique((*kinds, *named))) if isinstance(kinds, AllKinds) else kinds
+
+        object.__setattr__(self, "want", extended(self.want))
+        object.__setattr__(self, "receive", extended(self.receive))
+        object.__setattr__(self, "exclude", tuple((node, extended(kinds)) for node, kinds in self.exclude))
+        if self.bucket is not None:
+            object.__setattr__(self, "bucket", replace(self.bucket, kinds=extended(self.bucket.kinds)))
 
     @property
     def may_not_return(self) -> bool:

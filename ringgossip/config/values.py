@@ -13,7 +13,7 @@ from typing import Any
 from ringgossip.config.checks import did_you_mean, read_duration, read_size, short, unquoted
 from ringgossip.config.model import Type, list_of
 from ringgossip.identity import Address, check_node_name
-from ringgossip.kinds import KINDS, normalise_kind
+from ringgossip.kinds import KINDS, kind_or_name
 
 DAY = 86400
 DEFAULT_PORT = 7946
@@ -43,7 +43,7 @@ def _text(value: Any) -> str:
 
 TEXT = plain(_text)
 NODE = TEXT.then(check_node_name)
-KIND = TEXT.then(normalise_kind)
+KIND = TEXT.then(kind_or_name)  # `check_kinds` refuses a name that no folder has.
 
 
 def _globs(patterns: tuple[str, ...]) -> str | tuple[str, ...]:
@@ -70,11 +70,22 @@ def one_of(words: Iterable[str] | Callable[[], Iterable[str]]) -> Type:
     return plain(check)
 
 
+class AllKinds(tuple[str, ...]):
+    """The kinds for which the user has written `all`. `PeerConfig` adds its named kinds to them."""
+
+    __slots__ = ()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, (tuple(self),)  # A running peer of an earlier release may get it for a reload.
+
+
 def _kinds(value: Any) -> tuple[str, ...]:
+    if isinstance(value, AllKinds):
+        return value
     words = [word.strip() for word in value.split(",") if word.strip()] if isinstance(value, str) else value
     if not isinstance(words, list | tuple | set | frozenset) or (isinstance(value, str) and not words):
         raise ValueError("must be a list of kinds, for example [models, npz]")
-    return tuple(KINDS) if "all" in words else unique(normalise_kind(_text(word)) for word in words)
+    return AllKinds(KINDS) if "all" in words else unique(kind_or_name(_text(word)) for word in words)
 
 
 KIND_LIST = plain(_kinds)

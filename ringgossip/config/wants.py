@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip.config.model import Type, block, key, list_of, section
-from ringgossip.config.values import GLOBS, KIND, KIND_LIST, METADATA, TEXT, unique, whole
+from ringgossip.config.values import GLOBS, KIND, KIND_LIST, METADATA, TEXT, AllKinds, unique, whole
 from ringgossip.errors import UsageError
 from ringgossip.filters import Filter, Globs, Value, globs_of
 
@@ -51,10 +51,23 @@ def _flat(entries: Iterable[Iterable[Any]]) -> tuple[Any, ...]:
 
 
 FILTERS = list_of(Type(_filters, is_yaml=True, section=FilterKeys)).then(_flat)
-WANTS = list_of(Type(_entry, is_yaml=True)).then(_flat)
+_WANT_LIST = list_of(Type(_entry, is_yaml=True))
+
+
+def _wants(value: Any, folder: Path) -> tuple[str | Filter, ...]:
+    if isinstance(value, AllKinds):
+        return value
+    entries = _WANT_LIST.read(value, folder)
+    has_all = any(isinstance(entry, AllKinds) for entry in entries)
+    return AllKinds(_flat(entries)) if has_all else _flat(entries)
+
+
+WANTS = _WANT_LIST._replace(read=_wants)
 
 
 def split_wants(entries: Iterable[str | Filter]) -> tuple[tuple[str, ...], tuple[Filter, ...]]:
     """Return the whole kinds and the filters among the entries of `want:`."""
     kinds = tuple(each for each in entries if isinstance(each, str))
+    if isinstance(entries, AllKinds):
+        kinds = AllKinds(kinds)
     return kinds, tuple(each for each in entries if isinstance(each, Filter))

@@ -20,7 +20,7 @@ bytes alone.
 import math
 import struct
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -41,7 +41,7 @@ from ringgossip.content.chunks import (
 from ringgossip.content.manifest import root_hash
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_node_name
-from ringgossip.kinds import KINDS, MAX_VERSIONS, is_kind_name
+from ringgossip.kinds import KINDS, MAX_VERSIONS, all_kinds, is_kind_name
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
@@ -98,12 +98,17 @@ class ArtifactKey(NamedTuple):
         return _key_hash(*self)
 
     @classmethod
-    def parse(cls, text: str) -> "ArtifactKey":
-        """Parse `kind/origin/name`. Raises `UsageError` if it is invalid."""
+    def of_text(cls, text: str) -> "ArtifactKey":
+        """Return the key whose `text` this is, as in an event."""
+        return cls(*text.split("/", 2))
+
+    @classmethod
+    def parse(cls, text: str, named: Iterable[str] = ()) -> "ArtifactKey":
+        """Parse a user's `kind/origin/name`, given the peer's named kinds. Raises `UsageError`."""
         parts = text.split("/", 2)
         if len(parts) != 3:
             raise UsageError(f"{text!r} is not an artifact: write kind/origin/name")
-        problem = _unknown_kind(parts[0]) or _key_problem(*parts)
+        problem = _unknown_kind(parts[0], all_kinds(named)) or _key_problem(*parts)
         if problem is not None:
             raise UsageError(f"{text!r} is not an artifact: {problem}")
         return cls(*parts)
@@ -521,7 +526,7 @@ def make_record(
             body = _smaller(extended, above.hash) or body
     except (OverflowError, UnicodeEncodeError) as error:
         raise UsageError(f"this cannot be written in a record: {error}") from None
-    problem = _unknown_kind(kind) or _problem(fields)
+    problem = _problem(fields)
     if problem is not None:
         raise UsageError(f"cannot publish {kind}/{origin}/{name}: {problem}")
     length = _length(body)
@@ -687,8 +692,8 @@ def _problem(fields: tuple[Any, ...]) -> str | None:
     return _metadata_problem(packed_metadata)
 
 
-def _unknown_kind(kind: str) -> str | None:
-    return None if kind in KINDS else f"kind {kind[:20]!r} is none of {', '.join(KINDS)}"
+def _unknown_kind(kind: str, kinds: tuple[str, ...]) -> str | None:
+    return None if kind in kinds else f"kind {kind[:20]!r} is none of {', '.join(kinds)}"
 
 
 def _key_problem(kind: str, origin: str, name: str) -> str | None:

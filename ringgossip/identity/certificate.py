@@ -26,7 +26,6 @@ Sources: RFC 5280; RFC 8410 (Ed25519 in X.509).
 
 import base64
 import datetime as dt
-import difflib
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -42,7 +41,7 @@ from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_cluster_name, check_node_name
-from ringgossip.kinds import KINDS, is_kind_name
+from ringgossip.kinds import KINDS, is_kind_name, misspelt_kind
 
 # --- rights -----------------------------------------------------------------------------------
 # Rights say which kinds, and which names within a kind, a node may publish or read. As text: `games,npz`
@@ -73,9 +72,9 @@ def read_rights(texts: Iterable[str], option: str = "a list of rights") -> Right
         kind, colon, pattern = right.partition(":")
         if kind.lower() in ("all", "none"):
             raise UsageError(f"{option}: write {kind.lower()} alone and in lower case, or name kinds instead")
-        close = difflib.get_close_matches(kind, KINDS, n=1)
-        if not is_kind_name(kind) or (kind not in KINDS and close):
-            hint = f"; did you mean {close[0]!r}?" if close else f": write {', '.join(KINDS)}"
+        meant = misspelt_kind(kind)
+        if meant or not is_kind_name(kind):
+            hint = f"; did you mean {meant!r}?" if meant else f": write {', '.join(KINDS)}"
             raise UsageError(f"{right!r} is not a valid right: there is no kind {kind!r}{hint}")
         if colon and not pattern:
             raise UsageError(f"{right!r} allows no name: write {kind}, or {kind}:draft-* for some names")

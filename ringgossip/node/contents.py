@@ -42,6 +42,10 @@ class Contents:
         """Return the newest complete local version of every listed artifact."""
         return [record for record in self._engine.core.query.all_visible() if self._is_listed(record)]
 
+    def key_of(self, path: str) -> ArtifactKey:
+        """Parse `kind/origin/name`. Raises `UsageError`."""
+        return ArtifactKey.parse(path, self._engine.core.query.kinds)
+
     def find(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete local version of an artifact; None if it is missing or unlisted."""
         record = self._engine.core.query.visible(key)

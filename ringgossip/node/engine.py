@@ -21,6 +21,7 @@ from ringgossip.errors import PeerGone
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
+from ringgossip.kinds import normalise_kind
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.datagrams import Datagrams, boot_nonce
 from ringgossip.net.inbox import Inbox
@@ -96,6 +97,7 @@ class Engine:
         web: HttpsPort | None = None,
     ) -> None:
         self.config = config
+        self.named_kinds = config.named_kinds  # A reload changes `config`, but not these.
         self.web = web
         self.is_embedded = embedded
         self.store = store
@@ -267,9 +269,13 @@ class Engine:
         if due < asleep_until or due > asleep_until + _MIN_TIMER_SHIFT:
             self._alarm.deadline = due
 
+    def kind_of(self, word: str) -> str:
+        """Return the kind of this peer that a user's word means. Raises `UsageError`."""
+        return normalise_kind(word, self.named_kinds)
+
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
-        self.config, changed, waiting = apply_reload(self.config, config)
+        self.config, changed, waiting = apply_reload(self.config, config, self.named_kinds)
         core, now = self.core, trio.current_time()
         self._renew_facts(now)
         self.perform(core.change_rules(rules_of(self.config), now))
@@ -307,7 +313,9 @@ class Engine:
 
     def _facts(self) -> MemberFacts:
         https = None if self.web is None else self.web.address.port
-        return facts_of(self.config, self._own_addresses.current, self.is_embedded, self._joined, https)
+        return facts_of(
+            self.config, self._own_addresses.current, self.is_embedded, self._joined, https, self.named_kinds
+        )
 
     # --- hosting the core -------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from ringgossip._base.descriptors import raise_descriptor_limit
 from ringgossip._base.log import log
 from ringgossip._base.volumes import Volume
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.config.named_kinds import check_kinds
 from ringgossip.content.record import Record
 from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
 from ringgossip.identity import Address
@@ -115,6 +116,7 @@ async def open_runtime_peer(
     the peer later stops on an error, the block is cancelled and the error is raised.
     """
     settings = config if isinstance(config, PeerConfig) else load_config(Path(config))
+    check_kinds(settings)
     volume = Volume((settings.data, *settings.folders), settings.disk.size_bytes)
     private = PrivateVolumes(settings)
     try:

@@ -5,7 +5,7 @@ them, so keys may be added but never renamed.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,7 @@ from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity.member import Member
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import KINDS, all_kinds
 from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import Problem, verdict
 from ringgossip.protocol.links.breakers import BreakerView
@@ -111,7 +111,9 @@ def plan_to_json(plan: Plan) -> dict[str, Any]:
     }
 
 
-def kinds_to_json(members: Iterable[Member], uses_files: bool) -> dict[str, dict[str, list[str]]]:
+def kinds_to_json(
+    members: Iterable[Member], named: Sequence[str], uses_files: bool
+) -> dict[str, dict[str, list[str]]]:
     """Return the kinds that are unknown here or at other members, each with the nodes concerned."""
     unknown_here: dict[str, list[str]] = {}
     unknown_at: dict[str, list[str]] = {}
@@ -119,10 +121,12 @@ def kinds_to_json(members: Iterable[Member], uses_files: bool) -> dict[str, dict
         if not member.is_live:
             continue
         for kind in kinds_of(member.facts.abilities):
-            if kind not in KINDS:
+            if kind not in all_kinds(named):
                 unknown_here.setdefault(kind, []).append(member.name)
-        for kind in unknown_kinds(member.facts.abilities):
-            if uses_files or not KINDS[kind].appends:  # A program may have its own kind `files`.
+        for kind in unknown_kinds(member.facts.abilities, named):
+            if (
+                uses_files or kind in named or not KINDS[kind].appends
+            ):  # A program may have its own kind `files`.
                 unknown_at.setdefault(kind, []).append(member.name)
     return {"unknown_here": unknown_here, "unknown_at": unknown_at}
 

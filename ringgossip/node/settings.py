@@ -6,7 +6,9 @@ from dataclasses import replace
 import ringgossip
 from ringgossip.config import PeerConfig
 from ringgossip.config.model import keys_of
+from ringgossip.config.named_kinds import kinds_by_key
 from ringgossip.identity import Address
+from ringgossip.kinds import all_kinds
 from ringgossip.protocol.membership.node_metadata import LEAF, NEAREST, MemberFacts, our_abilities
 
 _MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
@@ -18,12 +20,13 @@ def facts_of(
     embedded: bool,
     joined: bool = False,
     https: int | None = None,
+    named_kinds: tuple[str, ...] = (),
 ) -> MemberFacts:
     """Return the node metadata that we advertise.
 
     `own` are the addresses of this machine, which count unless `advertise` is set.
     Only an `embedded` peer asks for a longer failure detection timeout, since its program may stall it.
-    `joined` marks a token node, and `https` is our HTTPS port number.
+    `joined` marks a token node, and `https` is our HTTPS port number. `named_kinds` are those of the start.
     """
     return MemberFacts(
         addresses=config.advertise or own,
@@ -34,7 +37,7 @@ def facts_of(
         zone=config.zone,
         patience=config.patience if embedded else 0.0,
         software=f"ringgossip {ringgossip.__version__}",
-        abilities=our_abilities(joined, https, config.streams.per_peer)
+        abilities=our_abilities(joined, https, config.streams.per_peer, named_kinds)
         | (frozenset() if config.forward.enabled else {LEAF})
         | ({NEAREST} if len(own) > 1 and not config.advertise else frozenset()),
         host=_host_name() if joined else "",
@@ -50,17 +53,25 @@ def _host_name() -> str:
 # --- reloading ------------------------------------------------------------------------------------
 
 
-def apply_reload(old: PeerConfig, new: PeerConfig) -> tuple[PeerConfig, tuple[str, ...], tuple[str, ...]]:
+def apply_reload(
+    old: PeerConfig, new: PeerConfig, named_kinds: tuple[str, ...] = ()
+) -> tuple[PeerConfig, tuple[str, ...], tuple[str, ...]]:
     """Return (configuration in effect, keys applied, changed keys that need a restart).
 
-    Keys that need a restart keep their old values.
+    Keys that need a restart keep their old values. That includes a key that mentions a kind which is not
+    among the `named_kinds` of the start.
     """
     changed = [
         each for each in keys_of(PeerConfig) if getattr(old, each.attribute) != getattr(new, each.attribute)
     ]
-    applied = {each.attribute: getattr(new, each.attribute) for each in changed if each.reload}
+    known = set(all_kinds(named_kinds))
+    with_new_kind = {
+        key.partition(".")[0] for key, kinds in kinds_by_key(new).items() if not known.issuperset(kinds)
+    }
+    reloaded = [each for each in changed if each.reload and each.attribute not in with_new_kind]
+    applied = {each.attribute: getattr(new, each.attribute) for each in reloaded}
     return (
         replace(old, **applied, origins=new.origins, notices=new.notices),
-        tuple(each.name for each in changed if each.reload),
-        tuple(each.name for each in changed if not each.reload),
+        tuple(each.name for each in reloaded),
+        tuple(each.name for each in changed if each not in reloaded),
     )

@@ -171,7 +171,7 @@ def _may_be_kept_state(sequence: int, newest: Record) -> bool:
 def refused_for_room(context: Context) -> Iterator[Record]:
     """Yield the versions that we want and lack, and that no download tracks because our disk refuses them."""
     rules = context.rules
-    kinds = [kind for kind in KINDS if not rules.fits(kind, 0)]
+    kinds = [kind for kind in rules.kinds if not rules.fits(kind, 0)]
     for record in context.catalog.records() if kinds else ():
         if record.kind not in kinds or context.versions.held_sequence(record.key) >= record.sequence:
             continue

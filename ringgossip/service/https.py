@@ -116,13 +116,13 @@ class Files:
     async def _find(self, path: str, reader: Reader | None) -> _File | None:
         """Return the file at `path`: an artifact, or a file inside a folder artifact."""
         with suppress(UsageError):
-            record = self._contents.find(ArtifactKey.parse(path))
+            record = self._contents.find(self._contents.key_of(path))
             if record is not None and _may_read(reader, record.key):
                 return _File(path, record, [(0, record.size)])
         steps = path.split("/")
         for count in range(3, len(steps)):
             with suppress(UsageError):
-                folder = self._contents.find(ArtifactKey.parse("/".join(steps[:count]) + "/"))
+                folder = self._contents.find(self._contents.key_of("/".join(steps[:count]) + "/"))
                 if folder is not None and _may_read(reader, folder.key):
                     spans = (await self._contents.files_of(folder)).get("/".join(steps[count:]))
                     return None if spans is None else _File(path, folder, spans)
@@ -130,10 +130,10 @@ class Files:
 
     def _missing(self, path: str, reader: Reader | None) -> Page:
         with suppress(UsageError):
-            if reader is not None and not reader.may_read(*ArtifactKey.parse(path)):
+            if reader is not None and not reader.may_read(*self._contents.key_of(path)):
                 self._contents.count_refused()
                 return text_page(f"{reader.name} may not read {path[:300]!a}: see `ringgossip explain`", 403)
-            if holders := self._contents.holders(ArtifactKey.parse(path)):
+            if holders := self._contents.holders(self._contents.key_of(path)):
                 return text_page(f"{path} is not on this node, but on {names_text(holders)}", 404)
         return text_page(f"there is no {path[:300]!a} here: GET / lists the available files", 404)
 

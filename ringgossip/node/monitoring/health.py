@@ -247,7 +247,7 @@ class Watch:
         )
 
     def _stall_cause(self, artifact: str) -> Stall:
-        return self._engine.core.query.stall_cause(ArtifactKey.parse(artifact))
+        return self._engine.core.query.stall_cause(ArtifactKey.of_text(artifact))
 
     def _seed_refused(self) -> tuple[str, str] | None:
         """Return (seed, reason) for the latest refused handshake with a seed, unless that is stale."""

@@ -20,7 +20,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.events import ArtifactCompleted, ArtifactRejected, Event, StorageTrouble, TransferStalled
 from ringgossip.identity.member import Member, MemberState
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import all_kinds
 from ringgossip.node.collecting import Collector
 from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -37,6 +37,7 @@ from ringgossip.node.monitoring.gauges import gauges_of
 from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.monitoring.lag import NodeLag
 from ringgossip.node.monitoring.membership_problems import membership_problems
+from ringgossip.node.monitoring.named_kinds import NamedKinds
 from ringgossip.node.monitoring.single_relay import relay_problems
 from ringgossip.node.monitoring.stalled_folders import StalledFolders
 from ringgossip.node.overlays import OverlayWatch
@@ -115,6 +116,7 @@ class Monitor:
         self.stalled_folders = StalledFolders(engine.pools)
         self._counts = ArtifactCounts(engine)
         self._file_names = FileNames(engine)
+        self._named_kinds = NamedKinds(engine)
         self._stored = Survey[Stored]()
         self._outcomes = _Outcomes()
         self._fixed: list[Problem] = []  # found at startup
@@ -175,7 +177,9 @@ class Monitor:
             "sync": {
                 "strategy": self.config.strategy,
                 "interval_seconds": self.config.interval_seconds,
-                "plans": {kind: plan_to_json(core.query.push_plan(kind)) for kind in KINDS},
+                "plans": {
+                    kind: plan_to_json(core.query.push_plan(kind)) for kind in all_kinds(engine.named_kinds)
+                },
                 "artifacts": health.details["artifacts"],
                 "held": held,
                 "missing": self.missing,
@@ -195,7 +199,7 @@ class Monitor:
             "members": {
                 state.value: sum(member.state is state for member in members) for state in MemberState
             },
-            "kinds": kinds_to_json(members, any(core.query.records("files"))),
+            "kinds": kinds_to_json(members, engine.named_kinds, any(core.query.records("files"))),
             "links": [link_to_json(link) for link in engine.links.all()],
             "breakers": [dict(breaker) for breaker in self.breakers()],
             "queue": queue_to_json(core, now),
@@ -269,6 +273,7 @@ class Monitor:
             *self.gone.problems,
             *self._counts.problems(),
             *self._file_names.problems(),
+            *self._named_kinds.problems(),
             *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),

@@ -8,7 +8,6 @@ import trio
 
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.kinds import normalise_kind
 from ringgossip.node.collecting import Collector
 from ringgossip.node.engine import Engine
 from ringgossip.node.results import found_to_json, route_text
@@ -31,7 +30,7 @@ class ListingVerbs:
         self, kind: str | None = None, *, unlisted: bool = False, **filters: object
     ) -> list[Artifact]:
         """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields."""
-        kind = None if kind is None else normalise_kind(kind)
+        kind = None if kind is None else self._engine.kind_of(kind)
         query = self._engine.core.query
         origin, name = filters.get("origin"), filters.get("name")
         if unlisted and kind and isinstance(origin, str) and isinstance(name, str):
@@ -47,7 +46,7 @@ class ListingVerbs:
 
     def artifact(self, kind: str, origin: str, name: str) -> Artifact | None:
         """Return the newest version of one artifact, or None if it is unknown."""
-        record = find_record(self._engine.core, ArtifactKey(normalise_kind(kind), origin, name))
+        record = find_record(self._engine.core, ArtifactKey(self._engine.kind_of(kind), origin, name))
         return None if record is None else local_artifact(self._engine, record)
 
     def signed_by(self, name: str, *, generation: int | None = None) -> list[Artifact]:

@@ -14,7 +14,7 @@ def find_record(core: PeerCore, key: ArtifactKey) -> Record | None:
 
 def artifact_key(core: PeerCore, artifact: str) -> ArtifactKey:
     """Parse `kind/origin/name`, and add the `/` that a folder's name may omit."""
-    key = ArtifactKey.parse(artifact)
+    key = ArtifactKey.parse(artifact, core.query.kinds)
     record = find_record(core, key)
     return key if record is None else record.key
 

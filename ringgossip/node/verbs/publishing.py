@@ -13,7 +13,6 @@ from ringgossip.content.metadata import describe, is_folder_name
 from ringgossip.content.record import Life, Record, Scalar
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
-from ringgossip.kinds import normalise_kind
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
@@ -111,7 +110,7 @@ class PublishingVerbs:
         """
         self._engine.require_open()
         what = Publication(
-            *(normalise_kind(kind), source, name, metadata, replace, progress, revive, inside),
+            *(self._engine.kind_of(kind), source, name, metadata, replace, progress, revive, inside),
             versions=versions,
             lifetime=lifetime,
         )
@@ -126,7 +125,7 @@ class PublishingVerbs:
     async def shared_as(self, kind: str, path: str | os.PathLike[str]) -> dict[str, Any]:
         """Return the `path`, `name` and `metadata` that `share:` gives a file; empty if it is not shared."""
         self._engine.require_open()
-        find = partial(shared_as, self._engine.config.share, normalise_kind(kind), Path(path))
+        find = partial(shared_as, self._engine.config.share, self._engine.kind_of(kind), Path(path))
         return await self._engine.pools.publishers.call(find)
 
     async def rollback(
@@ -301,7 +300,7 @@ class PublishingVerbs:
         """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it."""
         self._engine.require_open()
         source = Path(os.path.abspath(path))  # noqa: PTH100
-        what = (self._engine, self._publisher, normalise_kind(kind), source)
+        what = (self._engine, self._publisher, self._engine.kind_of(kind), source)
         with self._engine.store.snapshots.without_hold(source):
             return await offload(
                 *what, name=name, copies=copies, force=force, dry_run=dry_run, timeout=timeout

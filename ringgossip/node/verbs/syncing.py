@@ -16,7 +16,6 @@ from ringgossip.config.settings import DRAIN_SECONDS, PRIORITIES
 from ringgossip.content.metadata import describe, parse_config_key
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
-from ringgossip.kinds import normalise_kind
 from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.results import drain_result, sync_result
@@ -63,7 +62,7 @@ class SyncVerbs:
             timeout = self._engine.config.sync_timeout_seconds
         conditions: dict[str, Any] = describe(board_type, num_players, metadata=metadata)
         asked = SyncRequest(
-            data_type="all" if data_type == "all" else normalise_kind(data_type),
+            data_type="all" if data_type == "all" else self._engine.kind_of(data_type),
             targets=_names(targets, "targets"),
             board_type=conditions.pop("board_type", None),
             num_players=conditions.pop("num_players", None),
@@ -109,7 +108,7 @@ class SyncVerbs:
         """Like `trigger_priority_sync` without a source, but only for what this node downloads anyway."""
         board, players = (None, None) if config_key is None else parse_config_key(config_key)
         asked = SyncRequest(
-            data_type="all" if data_type == "all" else normalise_kind(data_type),
+            data_type="all" if data_type == "all" else self._engine.kind_of(data_type),
             targets=(self._engine.core.name,),
             board_type=board,
             num_players=players,

@@ -20,7 +20,7 @@ from ringgossip.folders.mirror.resuming import (
     incomplete_save_warnings,
     is_content_at,
 )
-from ringgossip.kinds import KINDS, normalise_kind
+from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.delivery.waiting import Found, WaitForAll, WaitForArrival, wait_for_one
@@ -76,7 +76,7 @@ class VersionVerbs:
         """Return the versions of `name` that live members hold, the current one first; or the history."""
         self._engine.require_open()
         request = HistoryRequest(
-            normalise_kind(kind), "" if name is None else require_artifact_name(name), origin
+            self._engine.kind_of(kind), "" if name is None else require_artifact_name(name), origin
         )
         found: list[KeptVersion] = await self._engine.request(request)
         return list(map(self._to_version, found))
@@ -106,7 +106,7 @@ class VersionVerbs:
         The name may also be that of a file inside a folder that is one artifact.
         """
         self._engine.require_open()
-        kind, name = normalise_kind(kind), require_artifact_name(name)
+        kind, name = self._engine.kind_of(kind), require_artifact_name(name)
         request = WaitRequest(kind, name, origin, newer_than, version, timeout)
         if "/" not in name.removesuffix("/") or KINDS[kind].live:
             return await self._wait_for_artifact(request, delivered)
@@ -188,7 +188,7 @@ class VersionVerbs:
     ) -> list[Artifact]:
         """Return all that `deliver:` gets of a kind, once it is there."""
         self._engine.require_open()
-        kind = normalise_kind(kind)
+        kind = self._engine.kind_of(kind)
         folders = self._deliveries.getting(kind)
         deadline = trio.current_time() + timeout
         with trio.move_on_at(deadline):
@@ -376,7 +376,7 @@ class VersionVerbs:
     async def rollback(self, request: RollbackRequest) -> RolledBack:
         """Republish a version's content, and wait until that is complete."""
         request = request._replace(
-            kind=normalise_kind(request.kind), name=require_artifact_name(request.name)
+            kind=self._engine.kind_of(request.kind), name=require_artifact_name(request.name)
         )
         _require_sequence(request.to)
         deadline = trio.current_time() + request.timeout

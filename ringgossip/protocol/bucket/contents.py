@@ -56,7 +56,7 @@ class Contents:
         """Remember the verified records of an artifact's stored versions."""
         key_hash, records = versions.key_hash, versions.records
         self._described[key_hash] = versions
-        if records and records[0].kind in KINDS and KINDS[records[0].kind].live:
+        if records and KINDS[records[0].kind].live:
             has_rival = any(one.sequence == records[0].sequence for one in records[1:])
             self._kept[key_hash] = dict.fromkeys(records if has_rival else records[1:])
             self._kept_up_to[key_hash] = records[0]

@@ -26,6 +26,7 @@ from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
+from ringgossip.kinds import is_named_kind
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.positions import Positions
@@ -116,7 +117,8 @@ class RetentionRules:
     def _allows_history(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether a name's kind has a history, and the user has not chosen its number of versions."""
         is_chosen = life.one_version or any(rule.versions for rule in self._matching(key.kind, key.name))
-        return key.kind in ("models", "npz", "files") and not is_chosen
+        has_history = key.kind in ("models", "npz", "files") or is_named_kind(key.kind)
+        return has_history and not is_chosen
 
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""

@@ -70,7 +70,7 @@ class Lifecycle:
         self._search = search
         self._finalising = finalising
         self._is_requested = is_requested
-        self._kinds = kinds_by_rank()
+        self._kinds = kinds_by_rank(rules.kinds)
 
     # --- starting ---------------------------------------------------------------------------------
 

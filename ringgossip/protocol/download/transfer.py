@@ -89,7 +89,7 @@ class Transfer:
         self._inventory = inventory
         self._substitute = substitute
         lag = lag or Lag()
-        queue = DownloadQueue(kinds_by_rank(), rng)
+        queue = DownloadQueue(kinds_by_rank(rules.kinds), rng)
         backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self._slots = slots = Slots(settings, queue)
         self.scheduler = scheduler = RequestScheduler(

@@ -31,7 +31,7 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
 from ringgossip.identity.member import MemberFacts as MemberFacts
-from ringgossip.kinds import FILES, FIRST_KINDS, KINDS, added_kinds, has_files
+from ringgossip.kinds import FILES, FIRST_KINDS, added_kinds, all_kinds, has_files, is_kind_name
 from ringgossip.protocol.core import Signer
 from ringgossip.protocol.membership.releases import is_too_old
 
@@ -98,12 +98,15 @@ _ENROLLED = "keys"  # Likewise: 0.6.0 sends a new gossip key only to these membe
 
 
 def our_abilities(
-    joined: bool = False, https: int | None = None, streams: int = Streams().per_peer
+    joined: bool = False,
+    https: int | None = None,
+    streams: int = Streams().per_peer,
+    named: Iterable[str] = (),
 ) -> frozenset[str]:
     """Return this release's abilities, including the currently registered kinds.
 
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
-    peer.
+    peer. `named` are its named kinds, which other members cannot tell from registered ones.
     """
     words = (
         *_READ_BY_0_6,
@@ -118,7 +121,8 @@ def our_abilities(
     optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
-    return frozenset((*words, *optional, *[_KIND + kind.name for kind in added_kinds()]))
+    kinds = (*(kind.name for kind in added_kinds()), *named)
+    return frozenset((*words, *optional, *(_KIND + kind for kind in kinds)))
 
 
 def https_port(abilities: Iterable[str]) -> int | None:
@@ -145,10 +149,10 @@ def kinds_of(abilities: Iterable[str]) -> tuple[str, ...]:
     return (*FIRST_KINDS, *sorted(word.removeprefix(_KIND) for word in words))
 
 
-def unknown_kinds(abilities: Iterable[str]) -> dict[str, str]:
-    """Map each locally registered kind that the member does not know to its refusal code."""
+def unknown_kinds(abilities: Iterable[str], ours: Iterable[str]) -> dict[str, str]:
+    """Map each of our kinds that the member does not know to its refusal code."""
     known = kinds_of(abilities)
-    return {kind: "unknown_kind" for kind in KINDS if kind not in known}
+    return {kind: "unknown_kind" for kind in all_kinds(ours) if kind not in known}
 
 
 # --- node metadata --------------------------------------------------------------------------------
@@ -213,7 +217,7 @@ def make_meta(
     if len(packed) > MAX_META_BYTES:
         raise UsageError(
             f"this node's metadata is {len(packed)} bytes, at most {MAX_META_BYTES} are "
-            "allowed: use fewer or shorter addresses"
+            "allowed: use fewer or shorter addresses, or names of kinds"
         )
     try:
         return read_meta(packed)
@@ -251,7 +255,9 @@ def read_meta(packed: bytes) -> NodeMetadata:
         software=values["software"],
         state=values["state"],
         refuses=_read_refusals(values["refuses"]),
-        wants=None if wants is None else tuple(kind for kind in KINDS if kind in wants),
+        wants=None
+        if wants is None
+        else tuple(kind for kind in all_kinds(filter(is_kind_name, wants)) if kind in wants),
         disk_free=values["disk_free"],
         abilities=frozenset(values["abilities"]),
         host=values["host"],

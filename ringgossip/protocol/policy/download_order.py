@@ -16,7 +16,6 @@ _PRIORITY_STEP = 2
 _KIND_STEP = 16
 _NON_UPDATE_STEP = 2**40
 _BACKUP_STEP = 2**41
-_UNKNOWN_KIND_RANK = 1
 
 # One game changes a few dozen chunks of 64 KiB, which travel as far smaller deltas.
 SMALL_BYTES = 8 * 2**20
@@ -24,14 +23,6 @@ _CATCH_UP_SHARE = 0.25  # A larger change of a file still counts as small up to 
 
 # Relative share of a saturated uplink for each request priority.
 SHARES = {"background": 0.25, "low": 0.5, "normal": 1.0, "high": 1.5, "critical": 2.0}
-
-
-def kind_rank(kind: str) -> int:
-    """Return a kind's rank; lower goes first. Stored data may have a kind that is not registered."""
-    registered = KINDS.get(kind)
-    if registered is None:
-        return _UNKNOWN_KIND_RANK
-    return registered.rank
 
 
 class Lane(Enum):
@@ -59,7 +50,7 @@ def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: Lane = L
     All backup copies go last. Otherwise updates go first, and then the order is by kind, priority and lane.
     """
     higher_priorities = len(PRIORITIES) - 1 - PRIORITIES.index(priority)
-    rank = kind_rank(kind) * _KIND_STEP + higher_priorities * _PRIORITY_STEP
+    rank = KINDS[kind].rank * _KIND_STEP + higher_priorities * _PRIORITY_STEP
     if is_backup:
         rank += _BACKUP_STEP
     if lane is not Lane.UPDATE:

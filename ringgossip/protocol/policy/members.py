@@ -10,7 +10,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
 from ringgossip.identity.readers import Reader
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import all_kinds
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     CROWDED,
@@ -21,6 +21,7 @@ from ringgossip.protocol.membership.node_metadata import (
     PLANES,
     RANKS,
     MemberFacts,
+    kinds_of,
     unknown_kinds,
 )
 from ringgossip.protocol.policy.eligibility import Candidate
@@ -85,6 +86,7 @@ class Members:
         """
         peer = member.peer
         facts = member.facts
+        kinds = all_kinds(kinds_of(self._facts().abilities))
         return Candidate(
             member.name,
             peer,
@@ -99,14 +101,14 @@ class Members:
             want=facts.wants,
             filters=filters_of(facts.abilities),
             reader=self.reader(peer),
-            refuses=dict(facts.refuses) | unknown_kinds(facts.abilities),
+            refuses=dict(facts.refuses) | unknown_kinds(facts.abilities, kinds),
             zone=facts.zone,
             leaving=LEAVING in facts.abilities,
             enrolled=JOINED not in facts.abilities,  # `JOINED` marks a node that joined with a token.
             # The kinds of which it may not want a version that other authors' versions have outranked.
             ranked_kinds=tuple(kind for kind in RANKED_KINDS if RANKS + kind in facts.abilities),
             # The kinds for which it has reached a limit of its `keep:` setting.
-            kinds_at_keep_limit=tuple(kind for kind in KINDS if LIMITS + kind in facts.abilities),
+            kinds_at_keep_limit=tuple(kind for kind in kinds if LIMITS + kind in facts.abilities),
             # It has `keep:`, and a disk so full that other holders should keep the older versions.
             crowded=CROWDED in facts.abilities,
         )

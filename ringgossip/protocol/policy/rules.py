@@ -20,7 +20,7 @@ from ringgossip.events import ReceivingChanged
 from ringgossip.filters import with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import all_kinds
 from ringgossip.protocol.core import NEVER, Out, Tell
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,
@@ -99,6 +99,7 @@ class Rules:
 
         # What other state machines report about this node.
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
+        self.kinds = all_kinds(catalog.kinds)  # including the named ones, which change only with a restart
         self.limited_kinds: tuple[str, ...] = ()  # those for which we have reached a limit of `keep:`
         self.is_leaving = False  # during a drain, and for a while after it
         self.is_drained = False  # the same, unless that drain is only a stop
@@ -191,7 +192,7 @@ class Rules:
             self._facts,
             state=self.settings.state,
             refuses=tuple((kind, refuses[kind]) for kind in kinds if kind in refuses),
-            wants=tuple(kind for kind in KINDS if kind in kinds and kind in wanted_kinds(me)),
+            wants=tuple(kind for kind in self.kinds if kind in kinds and kind in wanted_kinds(me)),
             abilities=with_filters(self._facts.abilities | self._state_words(me), me.filters),
         )
 
@@ -264,7 +265,7 @@ class Rules:
         old_codes = dict(before.refuses)
         new_codes = dict(self.facts().refuses)
         out = Out()
-        for kind in KINDS:
+        for kind in self.kinds:
             if old_codes.get(kind) != new_codes.get(kind):
                 verdict = may_receive(self.myself(), kind, self.settings.disk)
                 reason = verdict.sentence if isinstance(verdict, No) else ""

@@ -286,7 +286,7 @@ class Offers:
 
     def failed(self, event: ArtifactRejected) -> Out:
         """Notify the peers that offered an artifact that its content was rejected."""
-        offerers = self._offerers.pop(ArtifactKey.parse(event.artifact).hash, {})
+        offerers = self._offerers.pop(ArtifactKey.of_text(event.artifact).hash, {})
         reply = f"failed: {event.reason}"[:200]
         return [Send(peer, OfferAnswered(entry, reply), LINK) for peer, entry in offerers.items()]
 

@@ -24,7 +24,7 @@ from ringgossip.events import (
 )
 from ringgossip.filters import conditions_text, meets
 from ringgossip.identity import PeerId
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import all_kinds
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
@@ -133,9 +133,9 @@ def outcome_of(code: str) -> tuple[str, str]:
     return REFUSED, code
 
 
-def kinds_of(asked: SyncRequest) -> tuple[str, ...]:
-    """Return the kinds that a request covers."""
-    return tuple(KINDS) if asked.data_type == "all" else (asked.data_type,)
+def kinds_of(asked: SyncRequest, ours: Iterable[str]) -> tuple[str, ...]:
+    """Return the kinds that a request covers, given those of this peer."""
+    return all_kinds(ours) if asked.data_type == "all" else (asked.data_type,)
 
 
 def _no_match(asked: SyncRequest) -> str:
@@ -207,7 +207,9 @@ class Requests:
         return has_rules and bool(wanted_kinds(me) or me.filters)  # `deliver:` makes filters.
 
     def _listed(self, asked: SyncRequest) -> list[Record]:
-        return [record for kind in kinds_of(asked) for record in self._catalog.listed(kind)]
+        return [
+            record for kind in kinds_of(asked, self._catalog.kinds) for record in self._catalog.listed(kind)
+        ]
 
     def _begin_if_informed(self, request: Request, now: float) -> Out:
         if not request.awaits_batch or now < min(self._batches.awaited_until(), request.deadline):
@@ -229,7 +231,7 @@ class Requests:
             return self._begin_pull(request, (), now)
         request.list_until = min(now + _LISTING_TIMEOUT, request.deadline)
         out: Out = []
-        for kind in kinds_of(request.asked):
+        for kind in kinds_of(request.asked, self._catalog.kinds):
             self._number = self._number % (2**32 - 1) + 1
             request.listing[self._number] = kind
             out.append(Send(source, SyncWanted(self._number, kind), LINK))
@@ -266,7 +268,7 @@ class Requests:
         known = {row.record.key for row in request.rows}
         records = [
             record
-            for kind in kinds_of(request.asked)
+            for kind in kinds_of(request.asked, self._catalog.kinds)
             for record in self._catalog.listed(kind)
             if record.origin == request.asked.source_node and record.key not in known
         ]
@@ -469,7 +471,7 @@ class Requests:
         if not isinstance(event, ArtifactRejected | TransferStalled) or not self._waiting:
             return []
         touched: dict[Request, None] = {}
-        slot = (ArtifactKey.parse(event.artifact).hash, self._me)
+        slot = (ArtifactKey.of_text(event.artifact).hash, self._me)
         for request, row in list(self._waiting.get(slot, ())):
             row.last_error = event.reason
             if isinstance(event, ArtifactRejected):

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import all_kinds
 from ringgossip.protocol.core import NEVER
 
 # Totals are recomputed at no more than this many versions per second, to limit CPU use.
@@ -77,10 +77,9 @@ class Listed:
 
 def listed_by_kind(records: Sequence[Record]) -> list[Listed]:
     """Return the totals of each kind that has any of these records."""
-    found = {kind: Listed(kind) for kind in KINDS}
+    found = {kind: Listed(kind) for kind in all_kinds(sorted({record.kind for record in records}))}
     for record in records:
-        if (total := found.get(record.kind)) is None:
-            continue
+        total = found[record.kind]
         if is_bundle(record):
             total.sidecars += 1
             total.sidecar_bytes += record.size
@@ -102,9 +101,9 @@ def sizes_by_kind(records: Sequence[Record]) -> Sums:
 
 
 def sums_by_kind(sizes: Iterable[tuple[str, int]]) -> Sums:
-    """Sum (kind, size) pairs into (kind, count, bytes), in the order of `KINDS`."""
+    """Sum (kind, size) pairs into (kind, count, bytes), in the order of `all_kinds`."""
     found: dict[str, tuple[int, int]] = {}
     for kind, size in sizes:
         count, total = found.get(kind, (0, 0))
         found[kind] = (count + 1, total + size)
-    return tuple((kind, *found[kind]) for kind in KINDS if kind in found)
+    return tuple((kind, *found[kind]) for kind in all_kinds(sorted(found)) if kind in found)

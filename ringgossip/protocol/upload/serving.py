@@ -40,7 +40,6 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.download_order import kind_rank
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account
@@ -348,7 +347,7 @@ class Serving:
             return [busy]
         record, chunks = known
         count = chunk_count(record.size, record.chunk_size)
-        rank = UPDATE_RANK if message.is_update else kind_rank(record.kind)
+        rank = UPDATE_RANK if message.is_update else KINDS[record.kind].rank
         is_wanted = self._is_wanted_by(requester.peer, record)
         is_backup = not is_wanted and message.priority == BACKGROUND
         is_awaited = is_wanted and KINDS[record.kind].live and self._is_lasting(requester.peer)

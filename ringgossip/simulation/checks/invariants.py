@@ -184,7 +184,7 @@ class Checks:
 
     def _visible_here(self, node: Node, event: events.ArtifactCompleted) -> None:
         """Check S3: the visible version of an artifact never goes back."""
-        key = ArtifactKey.parse(event.artifact)
+        key = ArtifactKey.of_text(event.artifact)
         newest = node.disk.newest(key)
         if newest > event.sequence:
             self.fail("S3", node, f"shows {key.text} {event.sequence}, though it has {newest}")
@@ -197,7 +197,7 @@ class Checks:
                 self.fail("S6", node, f"counts a copy of {event.artifact} that the bucket never had")
             return
         holder = self.node_named(event.holder)
-        key, disk = ArtifactKey.parse(event.artifact), holder.disk
+        key, disk = ArtifactKey.of_text(event.artifact), holder.disk
         # Skip Byzantine holders, and copies that were destroyed or evicted while the news was on its way.
         exempt = event.holder in self.liars or (key, event.sequence) in disk.lost
         if exempt or self._evicted.get((holder.index, key), 0) >= event.sequence:

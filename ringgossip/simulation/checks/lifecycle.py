@@ -68,7 +68,7 @@ class LifecycleChecks:
             names.pop(record.key, None)
 
     def _completed(self, node: Node, event: ArtifactCompleted) -> None:
-        key = ArtifactKey.parse(event.artifact)
+        key = ArtifactKey.of_text(event.artifact)
         if key.origin != node.name:
             self._receivers.setdefault(key, {})[node.index] = None
             if is_lasting(self._world.specs[node.index]):

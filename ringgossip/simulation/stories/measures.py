@@ -78,7 +78,7 @@ class Recorder:
             self._count("resumed_transfer")
 
     def _resumes(self, node: Node, event: TransferStarted) -> bool:
-        key = ArtifactKey.parse(event.artifact)
+        key = ArtifactKey.of_text(event.artifact)
         for partial in node.disk.partials.values():
             record = partial.record
             if (record.key, record.sequence) == (key, event.sequence):

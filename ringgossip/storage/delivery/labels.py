@@ -23,7 +23,7 @@ from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
 from ringgossip.folders.delivery.replaced import first_path
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import is_kind_name
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry
 from ringgossip.storage.delivery.contents import signature_at, write_file
 from ringgossip.storage.delivery.ledger import Ledger, parse_entry
@@ -137,7 +137,7 @@ def labelled_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry
             with contextlib.suppress(*_UNREADABLE):
                 read = _entry_of_link if file.is_symlink() else _entry_of_label
                 entry = read(file, path, ledgers)
-            if entry is not None and entry.key.kind in KINDS:
+            if entry is not None and is_kind_name(entry.key.kind):
                 entries[path] = entry
         subfolders[:] = [
             name for name in subfolders if os.path.relpath(f"{top}/{name}", folder) not in entries

@@ -23,8 +23,8 @@ _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are rem
 
 def is_database(record: Record) -> bool:
     """Return whether this is a version of an SQLite database."""
-    kind = KINDS.get(record.kind)
-    return kind is not None and (kind.has_games or (kind.appends and record.metadata.get(FILE_EPOCH) == ""))
+    kind = KINDS[record.kind]
+    return kind.has_games or (kind.appends and record.metadata.get(FILE_EPOCH) == "")
 
 
 def _series_of(record: Record) -> ArtifactKey | None:

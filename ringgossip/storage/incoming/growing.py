@@ -22,9 +22,9 @@ from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Record
+from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import StoreError
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import KINDS, is_named_kind
 from ringgossip.protocol.catalog.delivered import Content, epoch_of
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error
@@ -39,7 +39,9 @@ _APPEND = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEX
 
 
 def _grows(record: Record) -> bool:
-    return record.kind in KINDS and KINDS[record.kind].appends
+    if is_named_kind(record.kind):
+        return FILE_EPOCH in record.metadata  # Otherwise a program has registered that kind, in another run.
+    return KINDS[record.kind].appends
 
 
 def _extendable(holdings: Holdings, record: Record) -> Place | None:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from ringgossip._base.text import command_for, rollback_command
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import versions
@@ -83,7 +82,7 @@ def _advice_on_name(m: Machines, slot: Slot, sequence: int) -> str:
         )
 
     # The user named the wrong kind.
-    kinds = [other for other in KINDS if other in m.catalog.kinds and m.catalog.named(other, name)]
+    kinds = [other for other in m.rules.kinds if other in m.catalog.kinds and m.catalog.named(other, name)]
     if kinds:
         return f"it is of the kind {kinds[0]}"
     return ""

@@ -10,7 +10,6 @@ from typing import Final
 
 from ringgossip._base.passes import Worklist
 from ringgossip.identity import PeerId
-from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.policy.census import wants_some
@@ -58,7 +57,7 @@ class DepartedHolders:
             return False
         candidates = map(self._rules.candidate, self._context.membership.alive())
         living = [candidate for candidate in candidates if candidate is not None]
-        for kind in KINDS:
+        for kind in self._rules.kinds:
             if wants_some(member, kind) and not any(wants_some(other, kind) for other in living):
                 return True
         return False

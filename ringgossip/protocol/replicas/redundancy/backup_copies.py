@@ -231,7 +231,7 @@ class BackupCopies:
         """
         self._stuck = []
         refused_backup_bytes = min(self._smallest_refused.values(), default=0)
-        if all(self._rules.fits(kind, needed + refused_backup_bytes) for kind in KINDS):
+        if all(self._rules.fits(kind, needed + refused_backup_bytes) for kind in self._rules.kinds):
             return []
         out: Out = []
         proposed = 0

@@ -313,7 +313,7 @@ class Repair:
     def _sample_under_replicated(self) -> list[Record]:
         """Return a bounded number of the versions that lack a copy which the cluster could hold."""
         items: list[_Item] = []
-        for kind in KINDS:
+        for kind in self._rules.kinds:
             for group in self._groups_below(kind, self._possible_copies(kind)):
                 items += islice(group.values(), _SLICE)  # These were counted longest ago.
                 items += islice(reversed(group.values()), _SLICE // 4)  # These have just had a new version.
@@ -321,7 +321,7 @@ class Repair:
 
     def _cycle_interval(self) -> float:
         """Return the seconds between cycles: the shortest interval of our plans."""
-        shortest = min(self._rules.plan(kind).interval for kind in KINDS)
+        shortest = min(self._rules.plan(kind).interval for kind in self._rules.kinds)
         return shortest if shortest < NEVER else _DEFAULT_INTERVAL
 
     def _items_of_cycle(self) -> Iterable[_Item]:
@@ -416,7 +416,7 @@ class Repair:
         """
         out: Out = []
         timeout = self._settings.alarm_after * self._cycle_interval()
-        for kind in KINDS:
+        for kind in self._rules.kinds:
             possible = self._possible_copies(kind)
             if kind in self._alarmed:
                 self._alarmed[kind] = possible
@@ -487,7 +487,7 @@ class Repair:
     def shortage_ages(self, now: float) -> list[float]:
         """Return the age of each shortage of copies, except where the cluster is too small for more."""
         ages = []
-        for kind in KINDS:
+        for kind in self._rules.kinds:
             for item in self._items_to_repair(kind, self._possible_copies(kind)):
                 ages.append(now - item.overdue_since)
         return ages
@@ -495,7 +495,7 @@ class Repair:
     def count_under_replicated(self) -> int:
         """Return how many artifacts lack a copy that the cluster could hold, even if a holder is awaited."""
         count = 0
-        for kind in KINDS:
+        for kind in self._rules.kinds:
             for group in self._groups_below(kind, self._possible_copies(kind)):
                 count += len(group)
         return count
@@ -540,7 +540,7 @@ class Repair:
 
     def _items_without_copy(self) -> Iterator[_Item]:
         """Yield the items of which we hold the only copy."""
-        for kind in KINDS:
+        for kind in self._rules.kinds:
             yield from self._by_copies.get((kind, 0), {}).values()
 
     def _clear_alarm(self, kind: str) -> Out:
