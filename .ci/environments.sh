@@ -182,14 +182,25 @@ install_oldest_dependencies() {  # Python and each library at the lowest release
         install_checkout "$scratch/oldest" -r "$scratch/oldest.txt" -e .
 }
 
+download_wheels() {  # download_wheels FOLDER PYTHON_VERSION: what installs ringgossip without a network
+    quietly "$python" -m pip download -d "$1" --only-binary :all: --python-version "$2" setuptools -r <(requirements)
+}
+
 install_lab() {  # the systems in which systemd, Docker and Slurm run
     local version
     need venv
     debian_install mmdebstrap:mmdebstrap
     conda_install image-python python=3.12
     for version in 3.12 3.13; do  # those of the image, and of Debian 13
-        quietly "$python" -m pip download -d "$scratch/lab/wheels" --only-binary :all: --python-version "$version" \
-            setuptools -r <(requirements)
+        download_wheels "$scratch/lab/wheels" "$version"
     done
     quietly .ci/services/build "$scratch/lab" "$scratch/image-python"
+}
+
+install_virtual_machine() {  # QEMU, and the system that it boots
+    need venv
+    debian_install mmdebstrap:mmdebstrap qemu-system-x86_64:qemu-system-x86 mke2fs:e2fsprogs ip:iproute2 \
+        ssh:openssh-client sqlite3:sqlite3
+    download_wheels "$scratch/kernel/wheels" 3.13  # that of Debian 13
+    quietly .ci/kernel/build "$scratch/kernel"
 }

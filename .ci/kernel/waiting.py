@@ -1,0 +1,18 @@
+"""Wait for a condition, with a timeout and pauses that suit an emulated machine."""
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+TIMEOUT = 300  # seconds. It only ends a scenario that has failed.
+
+_T = TypeVar("_T")
+
+
+def until(condition: Callable[[], _T], what: str) -> _T:
+    """Poll `condition`, and return its first true result. `what` names it in the failure."""
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"waited {TIMEOUT} s for {what}"
+        time.sleep(1)
+    return result
