@@ -99,9 +99,15 @@ def _pack(own_name: str, files: Iterable[SavedFile]) -> bytes:
     return packed
 
 
-@lru_cache(maxsize=8192)
 def partners_of(record: Record) -> Partners:
     """Return the files that a version was saved with, or that replace the name which a record ends."""
+    if not record.life.partners:
+        return {}  # The cache would keep thousands of records of growing files alive.
+    return _parsed_partners(record)
+
+
+@lru_cache(maxsize=8192)
+def _parsed_partners(record: Record) -> Partners:
     partners = {}
     for root, encoded in _PARTNER.findall(record.life.partners):
         text = encoded.decode(errors="replace")

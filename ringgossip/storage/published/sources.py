@@ -5,6 +5,7 @@ hold, the core decides: it waits until the version is safe. A copy kept only as 
 """
 
 import os
+from collections.abc import Iterable
 from functools import partial
 from threading import Lock
 from typing import Final
@@ -22,6 +23,7 @@ from ringgossip.storage.index import tables
 GRACE_SECONDS: Final = 30.0
 _MAX_FILES: Final = 1000
 _SMALL_PER_SWEEP: Final = 100
+_MIN_STALE: Final = 256  # versions that are added before all are checked in memory
 
 
 class Sources:
@@ -33,6 +35,7 @@ class Sources:
         self._paths: dict[Record, str] = {}
         self._rounds = Rounds(self._watched, lambda record: record.size < SMALL_BYTES, _SMALL_PER_SWEEP)
         self._missing: dict[Record, float] = {}  # when each source was first found missing
+        self._count_after_pruning = 0
         published = holdings.index.ask(tables.publications)
         for place in holdings.table.all_places():
             for record in place.records:
@@ -59,11 +62,13 @@ class Sources:
         table = self._holdings.table
         now = monotonic()
         deleted = []
+        if len(self._paths) > 2 * self._count_after_pruning + _MIN_STALE:
+            # Seventy growing files get versions faster than a sweep checks them.
+            self._forget_if_gone(self._watched())
+            self._count_after_pruning = len(self._paths)
         for record in self._next_to_check(files):
             is_held = table.version(record) is not None
-            if not is_held and not table.is_previous(record):
-                with self._lock:
-                    self._paths.pop(record, None)
+            self._forget_if_gone([record])
             is_deleted = self.is_deleted(record)
             self._mark(record, is_deleted)
             if not is_deleted:
@@ -78,6 +83,14 @@ class Sources:
             else:
                 self._holdings.copies.forget_previous(record.key)
         return deleted
+
+    def _forget_if_gone(self, records: Iterable[Record]) -> None:
+        """Stop watching the versions that we no longer hold, not even as a delta base."""
+        table = self._holdings.table
+        for record in records:
+            if table.version(record) is None and not table.is_previous(record):
+                with self._lock:
+                    self._paths.pop(record, None)
 
     def _watched(self) -> list[Record]:
         with self._lock:

@@ -91,6 +91,22 @@ def test_a_deleted_predecessor_stops_being_the_delta_base(
     assert store.find_chunk(manifest_of(SHARD).chunk_hash(0), new.root, 0) is None
 
 
+def test_dropped_versions_are_forgotten_faster_than_a_sweep_checks_them(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sources, "_MIN_STALE", 4)
+    previous = None
+    for sequence in range(1, 61):
+        write(tmp_path, {f"{sequence}.bin": content(100, sequence)})
+        record = publish(store, tmp_path / f"{sequence}.bin", name="net", sequence=sequence)
+        if previous is not None:
+            store.drop(previous, superseded=True)
+        previous = record
+        if sequence % 3 == 0:
+            store.deleted_sources(1)
+    assert previous in store._sources._paths and len(store._sources._paths) <= 12
+
+
 def test_an_older_deleted_version_does_not_lower_the_eviction_flag(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
