@@ -414,7 +414,8 @@ class Settling:
         elif seen.signature != signature:
             if seen.done == seen.signature:
                 seen.changed_at = now
-            if (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
+            is_written = name in self.scanner.written  # `cp -p` restores the size and the mtime.
+            if is_written or (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
                 seen.written_at = now
                 seen.is_original &= name in self.scanner.touched
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)

@@ -139,7 +139,8 @@ class ReplicaNames:
         was_untouched = visible is not None and visible.has_own_ctime()
         previous = None
         in_wal_mode = False
-        if (not is_late and is_newest(self._holdings, record)) or self._repairs_own_earlier(record):
+        is_next = not is_late and is_newest(self._holdings, record) and not self._repairs_predecessor(record)
+        if is_next or self._repairs_own_earlier(record):
             kind = PlaceKind.REPLICA
             header = read_header(path) if is_database(record) else b""
             in_wal_mode = self._holdings.links.stays_in_wal_mode(record.key, record.size, header)
@@ -165,6 +166,16 @@ class ReplicaNames:
             return Renamed(Place(kind, path, found, record.root, record.chunk_size).unverified(), previous)
         place = Place(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
         return Renamed(place.with_changed_header() if in_wal_mode else place, previous)
+
+    def _repairs_predecessor(self, record: Record) -> bool:
+        """Return whether a download replaces a changed predecessor, while a later replica awaits repair too.
+
+        An exporter has migrated both files. No later version is intact, but one has the replica's path.
+        """
+        damaged = self._holdings.damage.damaged(record.key)
+        if damaged is None or damaged[0].sequence <= record.sequence:
+            return False
+        return record in self._holdings.copies.changed_predecessors.of(record.key)
 
     def _repairs_own_earlier(self, record: Record) -> bool:
         """Return whether a download replaces a changed replica that only a version of our own has passed.

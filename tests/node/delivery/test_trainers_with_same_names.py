@@ -4,6 +4,7 @@ import hashlib
 import io
 import os
 import re
+import shutil
 import time
 import zipfile
 from pathlib import Path
@@ -434,6 +435,21 @@ def test_configuration_that_is_written_in_place_follows_its_trainers_weights(
         assert not advice(a) and query(a).latest("models", "config.json").origin == "a"
 
     story(tmp_path)
+
+
+@on(a=ONLY_MIRROR, b=ONLY_MIRROR, p=READER)
+async def test_copy_that_restores_the_mtime_is_part_of_a_save(start, a, b, p):
+    await trio.sleep(5)
+    for trainer, content in [(a, b'"small"'), (b, b'"large"'), (a, b'"small"')]:
+        time.sleep(0.03)  # until a new file has another time
+        if not (source := trainer.disk / "config.json").exists():
+            source.write_bytes(content)
+        path_of(trainer).parent.mkdir(exist_ok=True)
+        path_of(trainer).write_bytes(weights := os.urandom(SIZE))
+        shutil.copy2(source, path_of(trainer, "config.json"))
+        await until_async(lambda weights=weights: has(p, weights))
+        assert has(p, content, "config.json")
+        await trio.sleep(60)
 
 
 def advice(machine):

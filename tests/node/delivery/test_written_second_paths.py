@@ -54,6 +54,30 @@ async def test_repeated_migrations_leave_one_changed_copy(start, a, b, c):
     assert "deleted_games_set_aside" not in problems(a)
 
 
+@on(a=READER, b=PLAIN_PLAYER, c=READER)
+async def test_repaired_second_path_does_not_take_the_place_of_a_changed_first(start, a, b, c):
+    play(b, "s.db", *OLD)
+    await finds(c, *OLD)
+    await finds(a, *OLD)
+    await c.stop()
+    await lose(b)
+    play(b, "s.db", "new")
+    await start(b)
+    await finds(a, *OLD, "new")
+    await b.stop()
+    with closing(sqlite3.connect(a.work / "games/b/s.db", isolation_level=None)) as database:
+        database.execute("CREATE TABLE added_in_the_next_schema(x)")
+    migrate(a)
+    await trio.sleep(30)
+    await start(c)  # It has only the file of the second path.
+    await stays_readable_until(a, lambda: not is_migrated(a))
+    await finds(a, *OLD, "new")
+    await start(b)
+    await trio.sleep(30)
+    await finds(a, *OLD, "new")
+    assert len(changed_copies(a)) == 1
+
+
 @on(a=TRAINER, b=TRAINER)
 async def test_games_of_our_own_name_are_repaired_at_their_path(start, a, b):
     await replace_player(start, b, a, "s.db")
