@@ -50,7 +50,7 @@ def test_misspelt_kind_is_refused_with_a_suggestion() -> None:
     known = ", ".join(KINDS)
     with pytest.raises(UsageError, match=f"{known}.*'games'"):
         normalise_kind("gmaes")
-    with pytest.raises(UsageError, match=f"use one of {known}$"):
+    with pytest.raises(UsageError, match=f"use one of {known}; or start this peer with --share zzzzzzz=DIR"):
         normalise_kind("zzzzzzz")
 
 

@@ -46,6 +46,7 @@ MACHINES = ("A", "B", "C", "gpu-1", "gpu-2", "spot", "trainer", "laptop")
 OWN_CLUSTER = (
     "README.md",
     "start-a-cluster.md",
+    "name-your-own-folders.md",
     "replace-rsync.md",
     "train-on-several-machines.md",
 )

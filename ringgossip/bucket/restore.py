@@ -96,7 +96,8 @@ def is_jsonl(base: Version) -> bool:
         return True
     with base.path.open("rb") as file:
         start = file.read(4096)
-    if base.path.suffix.lower() in (".jsonl", ".ndjson"):
+    has_users_name = base.kind not in ("games", "models", "npz")
+    if has_users_name or base.path.suffix.lower() in (".jsonl", ".ndjson"):
         return not start.startswith(SQLITE)
     return base.kind == "games" and start.lstrip(b"\xef\xbb\xbf \t\r\n")[:1] in (b"{", b"[")
 

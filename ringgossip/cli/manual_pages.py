@@ -6,6 +6,7 @@ PARTS = {
     "Guides": {
         "start-a-cluster": "install it, and connect two machines",
         "try-it-on-one-machine": "let folders stand in for machines",
+        "name-your-own-folders": "send weights and a data set out, and rollouts back",
         "change-settings": "write a node.yaml, and restart a peer",
         "add-a-second-trainer": "let another machine publish checkpoints",
         "replace-rsync": "the flags for your loop, and what differs",

@@ -1,4 +1,4 @@
-"""Write batches of rollouts into a folder that is shared as `files`, and read those that have arrived."""
+"""Write batches of rollouts into a shared folder, and read those that have arrived."""
 
 import gzip
 import json
@@ -24,7 +24,7 @@ def write(batches: int, parquet: bool) -> None:
     for _ in range(batches):
         games = (play_game(UNTRAINED, UNTRAINED) for _ in range(100))
         rows = [{"positions": positions, "result": result} for positions, result in games]
-        # `files` are sent while they grow, but not under a temporary name. So readers get only whole ones.
+        # Files are sent while they grow, but not under a temporary name. So readers get only whole ones.
         temporary = FOLDER / f"batch-{time.time_ns()}.tmp"
         if parquet:
             import pyarrow.parquet

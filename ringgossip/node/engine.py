@@ -43,7 +43,7 @@ from ringgossip.node.pending import PendingRequests
 from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.routing import routes_of
 from ringgossip.node.seed_names import watch_seed_names
-from ringgossip.node.settings import apply_reload, facts_of
+from ringgossip.node.settings import apply_reload, check_room_in_metadata, facts_of
 from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.node.signer import CredentialsSigner
 from ringgossip.node.wall_clock import watch_calendar
@@ -138,6 +138,8 @@ class Engine:
             rng=BufferedRandom(),
             now=trio.current_time(),
         )
+        if self.named_kinds:
+            check_room_in_metadata(self.core.query.facts(), config, signer)
         store.limit_reserve(lambda: self.config.disk, self.core.query.trash_bytes)
         keys, cluster = credentials.gossip_keys, credentials.cluster
         self.resolver = Resolver(pools.names)

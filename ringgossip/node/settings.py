@@ -4,12 +4,33 @@ import socket
 from dataclasses import replace
 
 import ringgossip
+from ringgossip._base.text import names_text
 from ringgossip.config import PeerConfig
 from ringgossip.config.model import keys_of
 from ringgossip.config.named_kinds import kinds_by_key
+from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 from ringgossip.kinds import all_kinds
-from ringgossip.protocol.membership.node_metadata import LEAF, NEAREST, MemberFacts, our_abilities
+from ringgossip.protocol.bucket.key_holders import WRITES, ability
+from ringgossip.protocol.core import Signer
+from ringgossip.protocol.membership.node_metadata import (
+    CROWDED,
+    DECLINES,
+    DRAINED,
+    JUDGING,
+    LEAF,
+    LEAVING,
+    LIMITS,
+    MAX_BOOT,
+    MAX_VERSION,
+    NEAREST,
+    NEWCOMER,
+    NONCE_BYTES,
+    MemberFacts,
+    kinds_of,
+    make_meta,
+    our_abilities,
+)
 
 _MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
 
@@ -42,6 +63,29 @@ def facts_of(
         | ({NEAREST} if len(own) > 1 and not config.advertise else frozenset()),
         host=_host_name() if joined else "",
     )
+
+
+def check_room_in_metadata(facts: MemberFacts, config: PeerConfig, signer: Signer) -> None:
+    """Raise `UsageError` if long names of kinds would make our metadata too large on a bad day.
+
+    It grows when this node drains, refuses each kind, or reaches a limit of `keep:`.
+    """
+    words = {LEAVING, DRAINED, NEWCOMER, DECLINES, CROWDED}
+    words |= {LIMITS + limit.kind for limit in config.keep}
+    words |= {JUDGING + share.kind for share in config.share if share.dedupe}
+    if config.bucket is not None:
+        words |= set(ability("0" * 8, "0" * 8, WRITES, kinds_of(facts.abilities), facts.abilities).split())
+    refuses = tuple((kind, "status") for kind in kinds_of(facts.abilities))
+    fullest = replace(
+        facts, abilities=facts.abilities | words, refuses=refuses, disk_used=0.5, disk_free=2**50
+    )
+    try:
+        make_meta(signer, config.cluster, fullest, MAX_BOOT, bytes(NONCE_BYTES), MAX_VERSION)
+    except UsageError:
+        raise UsageError(
+            f"the names of this node's folders ({names_text(config.named_kinds)}) are too many or too long "
+            "to tell the other members of: use fewer, or shorter ones"
+        ) from None
 
 
 def _host_name() -> str:

@@ -69,7 +69,7 @@ def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[st
         (
             "share:\n  - kind: modles\n    folder: m",
             f"6:11: share[0].kind: 'modles' is not a kind of artifact: use one of {', '.join(KINDS)}; "
-            "did you mean 'models'?",
+            "did you mean 'models'? A name of your own must differ from that in more than one letter",
         ),
         (
             "bandwidth:\n  send_byte_per_second: 1",
@@ -105,7 +105,7 @@ def complaints(tmp_path: Path, text: str | bytes, **environment: str) -> list[st
         (
             "exclude: {gpu-7: [gams]}",
             f"5:18: exclude.gpu-7: 'gams' is not a kind of artifact: use one of {', '.join(KINDS)}; "
-            "did you mean 'games'?",
+            "did you mean 'games'? A name of your own must differ from that in more than one letter",
         ),
         (
             "exclude: [gpu-7]",
@@ -155,7 +155,7 @@ def test_a_name_that_would_leave_the_store_is_refused(tmp_path: Path) -> None:
 
 
 def test_all_mistakes_are_reported_in_file_order(tmp_path: Path) -> None:
-    lines = complaints(tmp_path, "nod: a\nrole: x\nrole: y\nwant: [z]\n", RINGGOSSIP_COPIES="many")
+    lines = complaints(tmp_path, "nod: a\nrole: x\nrole: y\nwant: [9z]\n", RINGGOSSIP_COPIES="many")
     assert [line.split(": ")[1] for line in lines] == [
         "cluster",
         "node",

@@ -201,7 +201,7 @@ def test_bytes_after_a_record_are_refused(alice: Any) -> None:
         {"metadata": {"a": 2**70}},
         {"metadata": {"a": float("inf")}},
         {"metadata": {"a": "x" * 600}},
-        {"kind": "game"},
+        {"kind": "Games"},
         {"sequence": 0},
         {
             "name": "n" * 127 + "/" + "n" * 127,

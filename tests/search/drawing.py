@@ -2,6 +2,7 @@
 
 Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`). Those four
 and two others run `start` and `join`, with default settings. In one, a trainer commits (`commits.py`).
+In every other ten, the kind `files` has a name of the user's.
 Every seventh seed has network volumes. Every eleventh of a hunt has imported hosts (`hosts.py`). Of
 the others there, four in 23 have replaced hosts, lost keepers or a busy disk (`replacements.py`).
 """
@@ -178,6 +179,21 @@ def draw(seed: int) -> Data:
         story["peers"] = [keys | peer for peer in story["peers"]]
     if seed % 7 == 3:
         _put_on_volumes(story, Random(seed))
+    if seed // 10 % 2:
+        story = _with_named_kind(story)
+    return story
+
+
+def _with_named_kind(story: Data) -> Data:
+    """Call the kind `files` by a name of the user's. A peer's keys may mention it only if a folder has it."""
+    text = json.dumps(story)
+    if '"kind": "files"' not in text:
+        return story
+    story = json.loads(re.sub(r'"files"(?!:)', '"logs"', text))
+    for peer in story["peers"]:
+        kinds = {entry["kind"] for key in ("share", "deliver") for entry in peer.get(key, ())}
+        if "logs" not in kinds and "command" not in peer:
+            peer["deliver"] = [*peer.get("deliver", ()), {"kind": "logs"}]
     return story
 
 

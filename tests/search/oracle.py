@@ -21,6 +21,7 @@ from fnmatch import fnmatch
 from math import inf
 from pathlib import Path
 
+from ringgossip.kinds import KINDS
 from ringgossip.simulation.explore.drawing import POINTER, Data
 from tests.helpers.virtual.files import (
     bytes_in,
@@ -169,8 +170,9 @@ class Oracle:
         """Check that every node lists what counts in a machine's shared folders."""
         listed = [{(one.text, one.sequence): one for one in each.peer.artifacts()} for each in self.living]
         ours = listed[self.living.index(author)]
+        kinds = [each.peer.status()["sync"]["plans"] for each in self.living]
         for key, artifact in ours.items():
-            if not all(key in catalog for catalog in listed):
+            if any(artifact.kind in known and key not in catalog for catalog, known in zip(listed, kinds)):
                 yield Finding("listed only on some nodes", author.name, artifact.name)
         names = {one.name.partition("/")[0] for one in ours.values()}
         for path in author.shared():
@@ -186,7 +188,7 @@ class Oracle:
         listed = machine.peer.artifacts()
         authors = Counter(one.name for one in listed)
         for one in listed:
-            counts = not one.newer_by and (authors[one.name] == 1 or one.kind != "files")
+            counts = not one.newer_by and (authors[one.name] == 1 or not KINDS[one.kind].appends)
             if one.path and one.origin != machine.node and counts and not one.name.endswith(".deleted"):
                 due.append((one.kind, one.name, Path(one.path)))
         # The catalog may be wrong too, so also compare with all games, and with files of only one author.

@@ -264,6 +264,11 @@ def test_every_step_is_drawn() -> None:
     assert words == {name for name in vars(Steps) if not name.startswith("_")}
 
 
+def test_some_stories_have_a_named_folder() -> None:
+    shares = (entry for seed in range(100) for peer in draw(seed)["peers"] for entry in peer.get("share", ()))
+    assert {"files", "logs"} <= {entry["kind"] for entry in shares}
+
+
 def test_half_of_the_stories_have_a_wal_database() -> None:
     workloads = [draw(seed)["workload"] for seed in range(40)]
     assert sum(any(keys.get("wal") for step in steps for keys in step.values()) for steps in workloads) >= 20

@@ -720,7 +720,8 @@ class Machines:
         holdings = self.trash.restore(restored.holdings, restored.flags)
         self.versions.restore(holdings, restored.history)
         for record in self.versions.all_visible():
-            if record.origin == self.name:
+            # This start may lack the folder that named the kind. No peer is sent such a version.
+            if record.origin == self.name and record.kind in self.catalog.kinds:
                 self.unsent_versions.on_version_published(record, self.started_at)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)

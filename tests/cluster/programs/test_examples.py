@@ -57,9 +57,9 @@ def test_trainer_reads_the_rollouts_of_each_worker(cluster, tmp_path, flags):
     if flags:
         pytest.importorskip("pyarrow")
     program, inbox = "ringgossip.examples.rollouts", tmp_path / "rollouts"
-    cluster.node("trainer", deliver=[{"kind": "files", "folder": str(inbox), "by_node": True}]).start()
+    cluster.node("trainer", deliver=[{"kind": "rollouts", "folder": str(inbox), "by_node": True}]).start()
     for batches, name in enumerate(("one", "two"), 1):
         output(start(cluster, home := tmp_path / f"{name}-home", program, "write", batches, *flags))
-        cluster.node(name, share=[{"kind": "files", "folder": str(home / "rollouts")}]).start()
+        cluster.node(name, share=[{"kind": "rollouts", "folder": str(home / "rollouts")}]).start()
     until(lambda: len(list(inbox.glob("*/batch-*"))) == 3, "all batches")
     assert output(start(cluster, tmp_path, program, "read")) == "one 100\ntwo 200\n"

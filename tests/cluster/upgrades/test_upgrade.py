@@ -190,3 +190,32 @@ def test_full_record_warns_of_what_it_drops_and_the_last_release_accepts_it(
     assert publish(453) == (warning,) and len(author.logs(warning)) == 1
     assert "protection_dropped" in codes()
     assert not publish(0) and "protection_dropped" not in codes()
+
+
+WITH_ROLLOUTS = """
+import dataclasses, sys
+from ringgossip.cli import main
+from ringgossip.kinds import FILES, register_kind
+
+register_kind(dataclasses.replace(FILES, name="rollouts"))
+sys.exit(main())
+"""
+
+
+def test_named_kind_spares_an_older_member_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
+    released = python_of("0.11.0")
+    (out := tmp_path / "out").mkdir()
+    inbox = tmp_path / "in"
+    old = cluster.node("old").start(python=released)
+    worker = cluster.node("worker", share=[{"kind": "rollouts", "folder": str(out)}]).start()
+    trainer = cluster.node("trainer", deliver=[{"kind": "rollouts", "folder": str(inbox)}]).start()
+    cluster.meet(old, worker, trainer)
+    (out / "first").write_text("rows")
+    until((inbox / "first").exists, "the first file")
+    assert old.client.artifacts() == [] and old.client.status()["status"] == "healthy"
+
+    trainer.stop()
+    trainer.start(python=released, program=["-I", "-c", WITH_ROLLOUTS])
+    (out / "second").write_text("rows")
+    until((inbox / "second").exists, "the second file")
+    assert (inbox / "first").read_text() == "rows"

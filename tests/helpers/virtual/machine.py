@@ -28,7 +28,7 @@ from tests.helpers.virtual.history import History
 from tests.helpers.virtual.programs import Programs
 from tests.helpers.virtual.virtual_time import Jobs
 
-KINDS = ("models", "games", "files")
+KINDS = ("models", "games", "files", "logs")
 _STARTED = trio.lowlevel.RunVar[list["Machine"]]("started machines")
 
 
