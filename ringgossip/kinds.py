@@ -1,8 +1,6 @@
 """The registry of artifact kinds. All kind-specific behaviour is read from a `Kind`.
 
-A user sends a data set with `--share dataset=./data`. Such a *named kind* behaves like `files`, and needs no
-registration: `KINDS[name]` describes it, but it is not among the keys of `KINDS`. So two peers in one process
-may use different names, and each keeps its own list (`PeerConfig.named_kinds`).
+A name of the user's own needs no registration (`kind_names.py`).
 
 To add a kind with checks of its own, register it before you start or open a peer:
 
@@ -22,7 +20,7 @@ modules are imported, so do not cache its names.
 
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import lru_cache
 from typing import Final
@@ -36,7 +34,6 @@ MAX_KINDS: Final = 16  # the number that fits in a member's node metadata
 MAX_VERSIONS: Final = 1000  # the most versions of one artifact that its author can ask holders to keep
 
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
-_RESERVED: Final = ("all", "none", "certificates")  # words of rights, and a set of the catalog
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,19 +150,9 @@ def register_kind(kind: Kind) -> None:
     KINDS[kind.name] = kind
 
 
-def all_kinds(named: Iterable[str] = ()) -> tuple[str, ...]:
-    """Return the built-in and the registered kinds, followed by those of `named` that are neither."""
-    return tuple(dict.fromkeys((*KINDS, *named)))
-
-
-def is_named_kind(name: str) -> bool:
-    """Return whether a kind is neither built in nor registered, and so behaves like `files`."""
-    return name not in KINDS
-
-
-def kinds_by_rank(named: Iterable[str] = ()) -> tuple[str, ...]:
-    """Return `all_kinds` in transfer order. Within a rank, live databases come last."""
-    return tuple(sorted(all_kinds(named), key=lambda kind: (KINDS[kind].rank, KINDS[kind].live)))
+def kinds_by_rank(kinds: Iterable[str] = KINDS) -> tuple[str, ...]:
+    """Return kinds in transfer order. Within a rank, live databases come last."""
+    return tuple(sorted(kinds, key=lambda kind: (KINDS[kind].rank, KINDS[kind].live)))
 
 
 def has_files() -> bool:
@@ -178,12 +165,11 @@ def added_kinds() -> tuple[Kind, ...]:
     return tuple(kind for kind in KINDS.values() if kind.name not in FIRST_KINDS and kind is not FILES)
 
 
-def normalise_kind(word: str, named: Iterable[str] = ()) -> str:
+def normalise_kind(word: str, kinds: Collection[str] = KINDS) -> str:
     """Return the kind that `word` means (`checkpoint` means `models`), else raise `UsageError`.
 
-    `named` are the named kinds of the peer for which it is meant.
+    `kinds` are those of the peer for which it is meant.
     """
-    kinds = all_kinds(named)
     words = dict(zip(kinds, kinds, strict=True)) | _words()
     known = words.get(word.strip().lower())
     if known is not None:
@@ -192,47 +178,9 @@ def normalise_kind(word: str, named: Iterable[str] = ()) -> str:
 
     close = get_close_matches(word[:64].lower(), words, n=1)
     hint = f"; did you mean {close[0]!r}?" if close else ""
-    if not close and is_kind_name(word) and word not in _RESERVED:
+    if not close and is_kind_name(word) and word != "all":
         hint = f"; or start this peer with --share {word}=DIR or --deliver {word}=DIR"
     raise UsageError(f"{word[:64]!r} is not a kind of artifact: use one of {', '.join(kinds)}{hint}")
-
-
-def kind_or_name(word: str) -> str:
-    """Like `normalise_kind`, but also accept any word that can be a named kind."""
-    name = word.strip().lower()
-    if name in _words():
-        return _words()[name]
-    if meant := misspelt_kind(name):
-        remedy = f"did you mean {meant!r}? A name of your own must differ from that in more than one letter"
-    elif name in _RESERVED:
-        remedy = "that word is reserved"
-    elif not is_kind_name(name):
-        remedy = "a name of your own has up to 32 of a-z, 0-9, - and _, and begins with a letter"
-    else:
-        return name
-    raise UsageError(f"{word[:64]!r} is not a kind of artifact: use one of {', '.join(KINDS)}; {remedy}")
-
-
-def misspelt_kind(word: str) -> str | None:
-    """Return the built-in kind that is one edit away from a word which is no kind; else None.
-
-    `--mirror modles=./out` must not send checkpoints as plain files, which no other node would want.
-    """
-    if word in KINDS:
-        return None
-    return next((kind for kind in (*FIRST_KINDS, FILES.name) if _is_one_edit_away(word, kind)), None)
-
-
-def _is_one_edit_away(word: str, other: str) -> bool:
-    """Return whether one letter was added, dropped or replaced, or two neighbours were swapped."""
-    common = 0
-    while common < min(len(word), len(other)) and word[common] == other[common]:
-        common += 1
-    rest, other_rest = word[common:], other[common:]
-    is_added_or_dropped = rest[1:] == other_rest or rest == other_rest[1:]
-    is_replaced = rest[1:] == other_rest[1:]
-    is_swapped = rest[:2] == other_rest[:2][::-1] and rest[2:] == other_rest[2:]
-    return is_added_or_dropped or is_replaced or is_swapped
 
 
 def files_text(kinds: Iterable[str]) -> str:

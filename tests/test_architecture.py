@@ -28,6 +28,7 @@ FLOORS = (
     ("errors",),
     ("events", "filters", "problems", "strategies"),
     ("kinds",),
+    ("kind_names",),
     ("identity",),
     ("config",),
     ("content",),

@@ -60,7 +60,7 @@ from ringgossip.identity.tokens import (
     read_token,
     token_text,
 )
-from ringgossip.kinds import kind_or_name
+from ringgossip.kind_names import kind_or_name
 from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
 from ringgossip.node.own_address import own_addresses
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 from ringgossip.config.settings import PeerConfig
 from ringgossip.errors import ConfigError, UsageError
+from ringgossip.kind_names import all_kinds
 from ringgossip.kinds import KINDS, MAX_KINDS, normalise_kind
 
 
@@ -38,12 +39,12 @@ def check_kinds(config: PeerConfig, of_flags: Iterable[str] = ()) -> None:
             f"the folders have {len(config.named_kinds)} names of their own, and a node can tell the others "
             f"of {room}: let some folders share a name, with a subfolder for each"
         )
-    named = (*config.named_kinds, *of_flags)
+    known = all_kinds((*config.named_kinds, *of_flags))
     lines = []
     for key, kinds in kinds_by_key(config).items():
-        for kind in dict.fromkeys(kinds):
+        for kind in dict.fromkeys(kind for kind in kinds if kind not in known):
             try:
-                normalise_kind(kind, named)
+                normalise_kind(kind, known)
             except UsageError as error:
                 lines.append(_line(config, key, str(error)))
     if lines:

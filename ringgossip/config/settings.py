@@ -43,7 +43,8 @@ from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
 from ringgossip.filters import Filter, Globs, fits, is_excluded, may_fit_inside
 from ringgossip.identity import Address, check_cluster_name
-from ringgossip.kinds import KINDS, MAX_VERSIONS, is_named_kind
+from ringgossip.kind_names import is_named_kind
+from ringgossip.kinds import KINDS, MAX_VERSIONS
 from ringgossip.strategies import PLANS, strategy_words
 
 DEFAULT_COPIES = 3

@@ -13,7 +13,8 @@ from typing import Any
 from ringgossip.config.checks import did_you_mean, read_duration, read_size, short, unquoted
 from ringgossip.config.model import Type, list_of
 from ringgossip.identity import Address, check_node_name
-from ringgossip.kinds import KINDS, kind_or_name
+from ringgossip.kind_names import kind_or_name
+from ringgossip.kinds import KINDS
 
 DAY = 86400
 DEFAULT_PORT = 7946

@@ -41,7 +41,8 @@ from ringgossip.content.chunks import (
 from ringgossip.content.manifest import root_hash
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_node_name
-from ringgossip.kinds import KINDS, MAX_VERSIONS, all_kinds, is_kind_name
+from ringgossip.kind_names import all_kinds
+from ringgossip.kinds import KINDS, MAX_VERSIONS, is_kind_name
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate

@@ -41,7 +41,8 @@ from cryptography.x509.oid import NameOID, ObjectIdentifier
 
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_cluster_name, check_node_name
-from ringgossip.kinds import KINDS, is_kind_name, misspelt_kind
+from ringgossip.kind_names import misspelt_kind
+from ringgossip.kinds import KINDS, is_kind_name
 
 # --- rights -----------------------------------------------------------------------------------
 # Rights say which kinds, and which names within a kind, a node may publish or read. As text: `games,npz`

@@ -21,6 +21,7 @@ from ringgossip.errors import PeerGone
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
+from ringgossip.kind_names import all_kinds
 from ringgossip.kinds import normalise_kind
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.datagrams import Datagrams, boot_nonce
@@ -273,7 +274,7 @@ class Engine:
 
     def kind_of(self, word: str) -> str:
         """Return the kind of this peer that a user's word means. Raises `UsageError`."""
-        return normalise_kind(word, self.named_kinds)
+        return normalise_kind(word, all_kinds(self.named_kinds))
 
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""

@@ -31,7 +31,7 @@ def open_ports_for(config: PeerConfig) -> Ports:
         except OperationFailed as error:
             log.warning("this host has only IPv6, but the peer listens on IPv4: %s", error)
         else:
-            log.info("this host has only IPv6, so the peer listens on %s", ports.address)
+            log.warning("this host has only IPv6, so the peer listens on %s", ports.address)
             return ports
     return open_ports(config.listen)
 

@@ -15,7 +15,8 @@ from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity.member import Member
-from ringgossip.kinds import KINDS, all_kinds
+from ringgossip.kind_names import all_kinds
+from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import Problem, verdict
 from ringgossip.protocol.links.breakers import BreakerView

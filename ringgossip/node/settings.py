@@ -10,7 +10,7 @@ from ringgossip.config.model import keys_of
 from ringgossip.config.named_kinds import kinds_by_key
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
-from ringgossip.kinds import all_kinds
+from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.bucket.key_holders import WRITES, ability
 from ringgossip.protocol.core import Signer
 from ringgossip.protocol.membership.node_metadata import (

@@ -9,7 +9,8 @@ from ringgossip.cli.peer_options import folder_flags
 from ringgossip.config import load_config
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity.certificate import read_rights
-from ringgossip.kinds import KINDS, kind_or_name
+from ringgossip.kind_names import kind_or_name
+from ringgossip.kinds import KINDS
 from ringgossip.node.settings import apply_reload
 
 DELIVERS = "deliver: [{kind: rollouts, folder: in}]\n"

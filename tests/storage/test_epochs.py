@@ -123,6 +123,25 @@ def test_dropped_empty_column_is_not_taken_for_the_next_one() -> None:
     assert verdict(empty, "ALTER TABLE games DROP score; ALTER TABLE games ADD remark")
 
 
+def test_rarely_set_column_that_gives_way_to_another_is_a_new_start() -> None:
+    rare = SCHEMAS["rows"] + "UPDATE games SET score = 1 WHERE game_id = 2"
+    assert verdict(rare, "ALTER TABLE games DROP score; ALTER TABLE games ADD points")
+    assert not verdict(rare, "ALTER TABLE games RENAME score TO points; ALTER TABLE games ADD note")
+
+
+@pytest.mark.parametrize("mode", ["WAL", "DELETE"])
+def test_snapshots_follow_an_empty_column_that_is_renamed(tmp_path: Path, mode: str) -> None:
+    schema = f"PRAGMA journal_mode = {mode};" + SCHEMAS["rows"]
+    scripts = [
+        schema,
+        "ALTER TABLE games RENAME score TO points",
+        "ALTER TABLE games RENAME points TO reward",
+    ]
+    for using in (SnapshotHelper, Large):
+        (folder := tmp_path / using.__name__).mkdir()
+        assert not any(taken.begun_again for taken in snapshots_after(folder, *scripts, using=using))
+
+
 def test_renamed_column_in_another_file_is_a_new_start() -> None:
     assert verdict(SCORED, RENAME, file="another")
 

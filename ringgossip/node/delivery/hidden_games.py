@@ -111,7 +111,7 @@ class HiddenGames:
             left for left, is_restore in self._is_restore.items() if is_restore and left in kept
         ):
             names = _versions_text(hidden)
-            text = f"a file was restored from a snapshot, or rewritten, and some games may be only in {names}"
+            text = f"the current files lack data of {names}, as after a restore from a snapshot, or a rewrite"
             remedy = f"`{_wait_command(hidden[0])}` prints a path to read; that file has the older games too"
             found.append(problem("games_hidden", text, remedy))
         return found

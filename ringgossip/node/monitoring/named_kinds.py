@@ -14,7 +14,7 @@ from ringgossip._base.text import count_text, names_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.identity.member import Member
-from ringgossip.kinds import is_named_kind
+from ringgossip.kind_names import is_named_kind
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.membership.node_metadata import kinds_of

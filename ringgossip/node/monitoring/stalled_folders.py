@@ -45,5 +45,5 @@ class StalledFolders:
             for folder in stalled.keys() - logged.keys():
                 log.warning("%s", stalled[folder].message)
             for folder in logged.keys() - stalled.keys():
-                log.info("%s answers again", folder)
+                log.warning("%s answers again", folder)  # The peer's log omits lower levels.
             logged = stalled

@@ -20,7 +20,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.events import ArtifactCompleted, ArtifactRejected, Event, StorageTrouble, TransferStalled
 from ringgossip.identity.member import Member, MemberState
-from ringgossip.kinds import all_kinds
+from ringgossip.kind_names import all_kinds
 from ringgossip.node.collecting import Collector
 from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries

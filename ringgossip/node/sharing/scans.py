@@ -4,6 +4,7 @@ Most entries judge each file by itself, so they examine only what has changed in
 Mirrors, whole subfolders and pointers judge a file by the others, so each of their scans lists everything.
 """
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -60,6 +61,7 @@ class WholeScans:
         self._departures = departures
         self._judges_touches = judges_touches(attempts.share)
         self._latest_folders: list[str] = []
+        self._last_scan_seconds = math.inf
 
     def start(self, nursery: trio.Nursery) -> None:
         if self._attempts.share.finishes_early or self._judges_touches:
@@ -89,7 +91,10 @@ class WholeScans:
             self._latest_folders = scanner.latest_folders(scan.found, _MAX_FOLDERS_FOR_TOUCHES)
         if _follows_departures(share):  # also after an error: the whole folder may have been moved
             self._departures.scanned(scan.found)
-        scan.cooldown = (clock.monotonic() - began) / _MAX_SCAN_DUTY
+        seconds = clock.monotonic() - began
+        # One scan waits two minutes for a file server that hangs. The next must not be twenty minutes later.
+        scan.cooldown = min(seconds, self._last_scan_seconds) / _MAX_SCAN_DUTY
+        self._last_scan_seconds = seconds
         return scan
 
 

@@ -101,7 +101,7 @@ class Fetches:
         self._pending = pending
         self._deadlines = pending.deadlines
         self._first_read = discovery.first_read
-        self._ranks = {kind: rank for rank, kind in enumerate(kinds_by_rank(context.catalog.kinds))}
+        self._ranks = {kind: rank for rank, kind in enumerate(kinds_by_rank(context.rules.kinds))}
         self._ready: dict[ArtifactKey, _Turn] = {}
         self._turns: list[_Turn] = []  # a heap; entries that are not in `_ready` are stale
         self._fetching = pending.running

@@ -140,7 +140,7 @@ class Uploads:
         self._deferred: dict[bytes, bool] = {}  # key hash that `_awaits_another` -> whether it is an end
         self._deadlines = Deadlines()
         self._ready: dict[tuple[str, Length], dict[bytes, None]] = {
-            (kind, length): {} for kind in kinds_by_rank(context.catalog.kinds) for length in Length
+            (kind, length): {} for kind in kinds_by_rank(context.rules.kinds) for length in Length
         }
         self._slots = UploadSlots()
         self._slot_at = NEVER

@@ -26,7 +26,7 @@ from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
-from ringgossip.kinds import is_named_kind
+from ringgossip.kind_names import is_named_kind
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.positions import Positions

@@ -31,7 +31,8 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
 from ringgossip.identity.member import MemberFacts as MemberFacts
-from ringgossip.kinds import FILES, FIRST_KINDS, added_kinds, all_kinds, has_files, is_kind_name
+from ringgossip.kind_names import all_kinds
+from ringgossip.kinds import FILES, FIRST_KINDS, added_kinds, has_files, is_kind_name
 from ringgossip.protocol.core import Signer
 from ringgossip.protocol.membership.releases import is_too_old
 

@@ -10,7 +10,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
 from ringgossip.identity.readers import Reader
-from ringgossip.kinds import all_kinds
+from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     CROWDED,

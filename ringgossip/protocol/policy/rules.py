@@ -20,7 +20,7 @@ from ringgossip.events import ReceivingChanged
 from ringgossip.filters import with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
-from ringgossip.kinds import all_kinds
+from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.core import NEVER, Out, Tell
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,

@@ -24,7 +24,7 @@ from ringgossip.events import (
 )
 from ringgossip.filters import conditions_text, meets
 from ringgossip.identity import PeerId
-from ringgossip.kinds import all_kinds
+from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.kinds import all_kinds
+from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.core import NEVER
 
 # Totals are recomputed at no more than this many versions per second, to limit CPU use.

@@ -24,7 +24,8 @@ from ringgossip.content.chunks import chunk_count
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import StoreError
-from ringgossip.kinds import KINDS, is_named_kind
+from ringgossip.kind_names import is_named_kind
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Content, epoch_of
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error

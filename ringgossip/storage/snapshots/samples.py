@@ -111,6 +111,7 @@ class Sample(msgspec.Struct, array_like=True):
     census: _Census | None = None  # of a large table, or of `games` beside one
     moves_rows: bool = False  # A row was seen to get a new rowid, as with `INSERT OR REPLACE`.
     counted: int | None = None  # see `count_rows`
+    schema_version: int | None = None  # SQLite's count of changes to the schema; only in the outer sample
 
     @property
     def rows(self) -> int:
@@ -176,6 +177,18 @@ def file_identity(path: Path) -> str:
 
 def take_sample(database: Queryable, file: str) -> Sample:
     """Return a sample of the games in `database`, whose file has the identity `file`."""
+    sample = _sample_database(database, file)
+    with contextlib.suppress(sqlite3.Error):
+        sample.schema_version = _schema_version(database)
+    return sample
+
+
+def _schema_version(database: Queryable) -> int:
+    version: int = database.execute("PRAGMA schema_version").fetchone()[0]
+    return version
+
+
+def _sample_database(database: Queryable, file: str) -> Sample:
     with contextlib.suppress(sqlite3.Error, UnicodeError):
         query = "SELECT lower(name) FROM sqlite_master WHERE type = 'table' AND rootpage > 0"
         tables = {name for (name,) in database.execute(query)}
@@ -199,7 +212,7 @@ def follow_renamed_columns(database: Queryable, file: str, earlier: Sample) -> N
         return
     for table in [earlier, *(earlier.tables or earlier.others)]:
         with contextlib.suppress(sqlite3.Error, UnicodeError):
-            renamed = _with_new_names(database, table)
+            renamed = _with_new_names(database, table, earlier.schema_version)
             if renamed is not None:
                 table.columns = renamed.columns
                 table.key = renamed.key
@@ -512,15 +525,19 @@ def _missing_columns(database: Queryable, sample: Sample) -> set[int]:
     return {position for position, name in enumerate(sample.columns) if name.lower() not in names}
 
 
-def _with_new_names(database: Queryable, table: Sample) -> Sample | None:
+def _with_new_names(database: Queryable, table: Sample, schema_version: int | None) -> Sample | None:
     """Return the sample under today's column names; None unless each missing column was renamed.
 
     It was if a new column has its position, and its values in all finished sampled rows that are left.
+
+    If those are all NULL, a rarely set column may have been dropped, and another added in its position. That
+    takes two changes of the schema, so their number since `schema_version` must leave no room for it.
     """
     missing = _missing_columns(database, table) if table.games else set()
     if not missing:
         return None
-    names = [name for name, _ in _columns(database, table.table)][: len(table.columns)]
+    all_names = [name for name, _ in _columns(database, table.table)]
+    names = all_names[: len(table.columns)]
     if len(names) < len(table.columns):
         return None
     changed = {
@@ -531,15 +548,22 @@ def _with_new_names(database: Queryable, table: Sample) -> Sample | None:
     new_names = {table.columns[position].lower(): names[position] for position in missing}
     key = [new_names.get(name.lower(), name) for name in table.key]
     renamed = msgspec.structs.replace(table, columns=names, key=key)
-    is_compared = False
+    compared = []
     for game in table.games or ():
         now = None if game.in_progress else _row(database, renamed, game.key)
         if now is None:
             continue
         if any(_digest_of_value(now[position]) != game.values[position] for position in missing):
             return None
-        is_compared = True
-    return renamed if is_compared else None
+        compared.append(game)
+    if not compared:
+        return None
+    if all(any(game.values[position] for game in compared) for position in missing):
+        return renamed
+    renames_and_additions = len(missing) + len(all_names) - len(names)
+    if schema_version is not None and _schema_version(database) == schema_version + renames_and_additions:
+        return renamed
+    return None
 
 
 def _leave_out_columns(sample: Sample, positions: set[int]) -> None:
