@@ -61,6 +61,7 @@ CODES: Final = {
     "folder_stalled": WARNING,
     "ipv6_not_served": WARNING,
     "not_published": WARNING,
+    "exclude_has_no_effect": WARNING,
     "games_in_doubt": WARNING,
     "original_lost": WARNING,
     "save_in_doubt": WARNING,

@@ -84,6 +84,7 @@ class Shares:
             outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
             # After a restart, a file that was rolled back is a leftover too.
             found += [*folder.departures.problems(), *dict.fromkeys(outdated), *names.mirror.problems()]
+            found += folder.ineffective_patterns.problems()
             if folder.attempts.copies is not None:
                 found += folder.attempts.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)

@@ -44,6 +44,7 @@ from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.forms import DATABASES
+from ringgossip.node.sharing.ineffective_patterns import IneffectivePatterns
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
@@ -114,6 +115,7 @@ class SharedFolder:
             copies=copies,
         )
         self.departures = Departures(self.attempts)
+        self.ineffective_patterns = IneffectivePatterns(share)
         self._sidecars = sidecars
         self._copies = copies
         self._ended = ended
@@ -190,6 +192,9 @@ class SharedFolder:
     async def _scan(self, *, is_first: bool) -> Scan:
         """Scan the folder, and publish the last games of the files that have left it."""
         scan = await self._scans.scan(is_first=is_first)
+        while published := self._wrongly_split(scan, is_first=is_first):
+            self.scanner.folders.published_whole |= published
+            scan = await self._scans.scan(is_first=is_first)
         if judges_touches(self.share):
             self._scans.events.read()  # The scan may have seen a change whose event is still queued.
             self.scanner.touched, self.scanner.written = self._touches.on_scan(self.scanner.new_mtimes)
@@ -201,6 +206,13 @@ class SharedFolder:
         self._leave_out_aliases(scan)
         await self.departures.publish()
         return scan
+
+    def _wrongly_split(self, scan: Scan, *, is_first: bool) -> set[str]:
+        """Return the published folders that a scan has split. Its thread cannot read the catalog."""
+        if self._names is None or scan.error is not None:
+            return set()
+        is_whole = partial(self._names.records.is_published_whole, found=scan.found, is_first_scan=is_first)
+        return set(filter(is_whole, self.scanner.folders.split_by_exclude))
 
     async def _queue_finished(self, scan: Scan, backlog: Backlog, now: float, *, is_extra: bool) -> list[str]:
         """Hand a scan's finished files to the backlog; return the listed names that the scan lacks."""
@@ -224,6 +236,7 @@ class SharedFolder:
             note_targets(settling, self.attempts.entries)
         if self._names is not None:
             self._names.scanned(settling, nursery)
+        self.ineffective_patterns.scanned(self.scanner.folders.whole_despite_exclude())
         skipped = dict(nsmallest(MAX_SKIPPED, scan.skipped.items()))
         skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
         self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})

@@ -9,6 +9,7 @@ mirror, a checkpoint need not settle once it has the files of another one, and i
 import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from posixpath import basename, dirname
 
@@ -19,8 +20,10 @@ from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_fol
 from ringgossip.content.folders import Entry
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.content.order import pattern_of
+from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.errors import ArtifactRefused
+from ringgossip.filters import is_excluded
+from ringgossip.folders.sharing.exclusions import excluded_among, splits
 from ringgossip.folders.sharing.folders import Folder, is_one_version
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format
@@ -40,8 +43,13 @@ class FoundFolders:
         self.stay_whole: set[str] = set()  # So do folders that are listed whole, and former symlinks.
         self.links: dict[str, str] = {}  # the symlinks that travel as links, each with its latest target
         self.joint_patterns: Collection[str] = ()  # of the steps that several machines save
+        # The checkpoints whose files the last scan has listed singly because of `exclude:`.
+        self.split_by_exclude: set[str] = set()
+        self.published_whole: set[str] = set()  # `exclude:` would split them, but they keep their form.
+        self._splitting: set[str] = set()  # `split_by_exclude` of the scan in progress
         self._share = share
         self._is_delivered = is_delivered
+        self._copied_links: set[str] = set()  # the symlinks among `found`
         self._taken: dict[str, int] = {}  # name -> mtime of its parent
         self._digests: dict[str, int] = {}  # name -> hash of its files' stats
 
@@ -51,10 +59,31 @@ class FoundFolders:
         with suppress(OSError):  # The caller reports an unreadable folder.
             if name in self._digests or (
                 is_one_version(self._share, path, lambda: self._has_signs(name, real))
+                and not self._is_split_by_exclude(name, real)
                 and (self._share.folders is True or not self._is_in_pieces(name, real))
             ):
                 self._taken[name] = changed
         return name in self._taken
+
+    def _is_split_by_exclude(self, name: str, real: Path) -> bool:
+        """Return whether a checkpoint is listed file by file, and note that for the folders inside it.
+
+        The Trainer with DeepSpeed saves its optimizer state in `checkpoint-5/global_step5/`.
+        """
+        is_inside_one = not self._splitting.isdisjoint(folders_above(name))
+        if not (is_inside_one or splits(self._share, name.removesuffix("/"))):
+            return False
+        if self._is_delivered(real):
+            self.published_whole.add(name)
+        if name in self.published_whole:
+            return False
+        self._splitting.add(name)
+        return True
+
+    def whole_despite_exclude(self) -> list[Folder]:
+        """Return the folders whose later steps will be whole too. A symlink's copy does not count."""
+        others = self.published_whole | self._copied_links
+        return [folder for name, folder in self.found.items() if name not in others]
 
     def split(self, name: str) -> None:
         """List the files of a taken folder singly from the next scan on."""
@@ -62,7 +91,7 @@ class FoundFolders:
         self._digests.pop(name, None)
 
     def _has_signs(self, name: str, real: Path) -> bool:
-        return name in self.stay_whole or exists(real / ORBAX_FILE) or exists(real / FIRST_SHARD)
+        return name in self.stay_whole or _has_format_marker(real)
 
     def _is_in_pieces(self, name: str, real: Path) -> bool:
         is_delivered = self._is_delivered
@@ -85,6 +114,8 @@ class FoundFolders:
                 if name in self.found and not os.path.lexists(top / name):
                     # It went after the listing, which may lack its successor. A rotation shows both at once.
                     found[name] = self.found[name]
+        self.split_by_exclude = self._splitting
+        self._splitting = set()
         links = {}
         for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
             folder = self._behind_link(top, link, found)
@@ -98,6 +129,8 @@ class FoundFolders:
                     self.stay_whole.add(f"{link}/")
         self.found, self._digests = found, {one.name: self._digests[one.name] for one in found.values()}
         self.in_pieces = {name for name in self.in_pieces if os.path.lexists(top / name)}
+        self.published_whole = {name for name in self.published_whole if os.path.lexists(top / name)}
+        self._copied_links = found.keys() - taken.keys()
         return {name: folder.signature for name, folder in found.items()} | links
 
     def _as_link(self, top: Path, link: str, folder: Folder | None) -> Signature | None:
@@ -118,11 +151,13 @@ class FoundFolders:
         """Return the checkpoint that a symlink names, even one whose own files travel singly."""
         share = self._share
         real = Path(os.path.realpath(top / link))
-        if folder := found.get(f"{os.path.relpath(real, top)}/"):
+        target = f"{os.path.relpath(real, top)}/"
+        if folder := found.get(target):
             return folder
-        if share.folders is not None or share.exclude:  # The copy would contain the excluded files.
-            return None
         was_followed = f"{link}/" in self.stay_whole  # Readers would keep its earlier target.
+        is_still_copied = was_followed and target in self.split_by_exclude
+        if share.folders is not None or (share.exclude and not is_still_copied):
+            return None  # The copy would contain the excluded files.
         if not (was_followed or is_step_folder(real.name)) or not is_one_version(share, link, lambda: True):
             return None
         with suppress(OSError, ArtifactRefused):  # `status` goes on listing the link.
@@ -172,6 +207,7 @@ class FoundFolders:
             may_lack_shards,
             is_saving,
             self._new_mtimes(name, top, stats),
+            excluded_among(self._share, name, files),
         )
 
     def _new_mtimes(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> dict[str, bool]:
@@ -184,6 +220,23 @@ class FoundFolders:
             for entry, stat in stats.items()
             if entry.is_file and stat.st_mtime_ns != mtimes.get(entry.path)
         }
+
+
+def excluded_from_checkpoint(share: ShareFolder, file: Path) -> str | None:
+    """Return the name of the checkpoint that `exclude:` splits and leaves this file out of. Blocks."""
+    top = Path(os.path.realpath(share.folder))
+    real = Path(os.path.realpath(file))
+    if not real.is_relative_to(top) or not is_excluded(str(real.relative_to(top)), share.exclude):
+        return None
+    for name in folders_above(str(real.relative_to(top))):
+        path = name.removesuffix("/")
+        if splits(share, path) and is_one_version(share, path, partial(_has_format_marker, top / path)):
+            return name
+    return None
+
+
+def _has_format_marker(folder: Path) -> bool:
+    return exists(folder / ORBAX_FILE) or exists(folder / FIRST_SHARD)
 
 
 def _is_saved(path: Path) -> bool:

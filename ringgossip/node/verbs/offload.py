@@ -15,6 +15,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.node.sharing.scanning import shared_as
+from ringgossip.node.sharing.whole_folders import excluded_from_checkpoint
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
@@ -41,6 +42,7 @@ async def offload(
         raise UsageError(f"copies must be at least 1, not {copies}: the file would be lost")
     await workers.call(partial(store.snapshots.release, path))
     original = await workers.call(partial(_original, path, kind, store))
+    await _require_nothing_excluded(engine, kind, original)
     source = path
     if name is None:
         source, name = await workers.call(partial(_source_and_name, engine, kind, original))
@@ -87,6 +89,29 @@ async def offload(
     await workers.call(original.delete)
     engine.perform(core.source_deleted(record, trio.current_time()))
     return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": []}
+
+
+async def _require_nothing_excluded(engine: Engine, kind: str, original: Original) -> None:
+    """Raise `OperationFailed` if it has a file that the user keeps on this machine, as optimizer state."""
+    find = partial(_excluded_files, engine, kind, original)
+    for file, checkpoint in await engine.pools.publishers.call(find):
+        # A checkpoint that was published whole before has all its files.
+        if engine.core.query.latest(kind, checkpoint) is None:
+            raise OperationFailed(
+                f"{file} is excluded from its checkpoint, so no other node has it: offload the other files "
+                "one by one, or move it out of the checkpoint first"
+            )
+
+
+def _excluded_files(engine: Engine, kind: str, original: Original) -> list[tuple[Path, str]]:
+    """Return the files that `exclude:` leaves out of a checkpoint, each with that folder's name. Blocks."""
+    shares = [share for share in engine.config.share if share.kind == kind and share.exclude]
+    found = []
+    for share in shares:
+        for file in original.paths:
+            if checkpoint := excluded_from_checkpoint(share, file):
+                found.append((file, checkpoint))
+    return found
 
 
 def _source_and_name(engine: Engine, kind: str, original: Original) -> tuple[Path, str]:

@@ -57,6 +57,11 @@ class Original:
         """The total size of the files in bytes."""
         return sum(signature.size for signature in self._files.values())
 
+    @property
+    def paths(self) -> list[Path]:
+        """The files that `delete` removes, without a database's empty journals."""
+        return list(self._files)
+
     def _scan(self) -> dict[Path, Signature]:
         found = {}
         for path in _walk(self.path) if self.is_folder else [self.path]:
