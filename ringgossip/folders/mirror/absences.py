@@ -84,6 +84,7 @@ class Absences:
         self._from_elsewhere: list[Record] = []
         self._of_lost_trainers: list[Record] = []  # left behind by other nodes
         self._not_found_yet: set[str] = set()  # published by an earlier run, and in no scan since
+        self.excluded_bytes: dict[str, int] = {}  # of the whole folders from before a pattern of `exclude:`
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -145,6 +146,11 @@ class Absences:
                 was_held=self._query.holds(record),
                 save=None if name in self._not_found_yet else save,
             )
+
+    def note_excluded_bytes(self, sizes: Mapping[str, int]) -> None:
+        """Note the sizes of a scan, and keep those of deleted folders for as long as they are listed."""
+        still_listed = {name: size for name, size in self.excluded_bytes.items() if self.listed(name)}
+        self.excluded_bytes = still_listed | dict(sizes)
 
     def forget_outdated(self) -> None:
         """Forget the deletions of versions that have ended or been replaced."""

@@ -130,6 +130,7 @@ class Judge:
             home=self._additions.home_of(record.name),
             is_deleted=record.name in self._absences.deleted,
             is_copied=self.is_copied(record),
+            excluded_bytes=self._absences.excluded_bytes.get(record.name, 0),
         )
 
     def _mark_several_saves(self, verdicts: list[Verdict]) -> None:

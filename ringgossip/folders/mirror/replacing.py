@@ -44,6 +44,7 @@ class File(NamedTuple):
     home: str  # the deepest folder above it that is older than its save; it replaces only files below that
     is_deleted: bool = False
     is_copied: bool = False  # Another node or the bucket has it.
+    excluded_bytes: int = 0  # of the files in a folder that `exclude:` leaves out of its successors
 
 
 class Verdict(NamedTuple):
@@ -144,7 +145,8 @@ class LaterSaves:
         # it must not be just a subset of their patterns, which is what a killed save looks like.
         is_complete = lacking.keys() <= old.keys() and not shape_of(new.name for new in beside) <= old
         # `BULK` is nine tenths: the rest of a checkpoint is results and notes, which come and go.
-        has_bytes = sum(new.size for new in beside) >= BULK * sum(file.record.size for file in gone)
+        old_bytes = sum(file.record.size - file.excluded_bytes for file in gone)
+        has_bytes = sum(new.size for new in beside) >= BULK * old_bytes
         return _largest_first(beside) if has_bytes and (is_complete or self._adds_up) else []
 
 

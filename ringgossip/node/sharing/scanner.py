@@ -155,7 +155,7 @@ class Scanner(Marks):
         latest: dict[str, int] = {}
         for name, signature in found.items():
             modified = self.modified(name, signature)
-            for path in self.paths_of(name):
+            for path in self._all_paths(name):
                 folder = path.rpartition("/")[0]
                 if modified >= latest.get(folder, modified):
                     latest[folder] = modified
@@ -199,7 +199,7 @@ class Scanner(Marks):
     def _has_writer(self, name: str) -> bool | None:
         if name in self.folders.links:
             return False
-        paths = self.paths_of(name)
+        paths = self._all_paths(name)
         if len(paths) > _MAX_PROBED or any(path.endswith(DATABASES) for path in paths):
             return None
         answers = {has_writer(self.top / path) for path in paths}
@@ -210,6 +210,12 @@ class Scanner(Marks):
         self.active_folders = list(filter(None, folders))[:_MAX_ACTIVE_FOLDERS]
 
     def paths_of(self, name: str) -> list[str]:
+        # An old, whole checkpoint has optimizer state. The mirror must not wait for that in later saves.
+        left_out = {name + path for path in self.folders.left_out_of_later_steps(name)}
+        paths = self._all_paths(name)
+        return [path for path in paths if path not in left_out] or paths
+
+    def _all_paths(self, name: str) -> list[str]:
         folder = self.folders.found.get(name)
         return [name] if folder is None else [name + path for path in folder.files]
 

@@ -236,6 +236,7 @@ class SharedFolder:
             note_targets(settling, self.attempts.entries)
         if self._names is not None:
             self._names.scanned(settling, nursery)
+            self._names.absences.note_excluded_bytes(self._excluded_bytes())
         self.ineffective_patterns.scanned(self.scanner.folders.whole_despite_exclude())
         skipped = dict(nsmallest(MAX_SKIPPED, scan.skipped.items()))
         skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
@@ -245,6 +246,17 @@ class SharedFolder:
         self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
         if self._names is not None and scan.error is None:
             await self._names.follow_deletions(settling, absent, self._workers, self.saves)
+
+    def _excluded_bytes(self) -> dict[str, int]:
+        """Return how many bytes of each folder that stays whole would be left out of a new one."""
+        folders = self.scanner.folders
+        sizes = {}
+        for name in folders.published_whole & folders.found.keys():
+            folder = folders.found[name]
+            seen = self.settling.seen.get(name)
+            if seen is not None and seen.done == folder.signature:  # It is not partly deleted.
+                sizes[name] = sum(folder.files[path].size for path in folder.excluded)
+        return sizes
 
     def _leave_out_aliases(self, scan: Scan) -> None:
         """A link such as `latest.db` would double games. One that is listed may have readers, so it stays."""

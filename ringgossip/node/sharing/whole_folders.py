@@ -80,6 +80,11 @@ class FoundFolders:
         self._splitting.add(name)
         return True
 
+    def left_out_of_later_steps(self, name: str) -> Collection[str]:
+        """Return the files that a folder has only because it was published whole before."""
+        is_kept_whole = name in self.published_whole and name in self.found
+        return self.found[name].excluded if is_kept_whole else ()
+
     def whole_despite_exclude(self) -> list[Folder]:
         """Return the folders whose later steps will be whole too. A symlink's copy does not count."""
         others = self.published_whole | self._copied_links

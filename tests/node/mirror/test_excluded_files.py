@@ -129,3 +129,15 @@ def test_other_pattern_has_no_effect_and_is_reported_once(tmp_path, caplog) -> N
     with caplog.at_level(logging.WARNING, "ringgossip"):
         story(tmp_path)
     assert caplog.text.count(PATTERN) == 1
+
+
+@on_peers()
+async def test_rotation_ends_the_folders_that_were_published_whole(run: Run) -> None:
+    for step in (1, 2, 3):
+        await save(run, step)
+    await restart_with(run, PATTERN)
+    for step in (4, 5, 6):
+        await save(run, step, delete=f"checkpoint-{step - 3}")
+        assert files(run) >= paths(step) and not run.problem("save_in_doubt")
+    await trio.sleep(20)
+    assert files(run) == paths(4, 5, 6)
