@@ -53,6 +53,7 @@ class Decisions(NamedTuple):
 
     ends: list[tuple[Record, Life]]  # names to expire, each with the terms of its withdrawal
     releases: list[Record]  # versions of which our own copy goes
+    warning: str = ""  # for the log
 
 
 class Mirror:
@@ -115,7 +116,8 @@ class Mirror:
         deleted = self.absences.deleted_records() + self.absences.deleted_deliveries(now)
         if not self.may_hold_space:  # This is no mirror, or no deletion is left to decide.
             return Decisions(ends=[], releases=[])
-        return self._decide(settling, deleted, now, free)
+        decisions = self._decide(settling, deleted, now, free)
+        return decisions._replace(warning=self._report.new_warning(settling, save or Save(), now))
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         """Apply the table at the top to the `deleted` records, and note for `status` why any of them stay.
