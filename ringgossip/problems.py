@@ -62,6 +62,7 @@ CODES: Final = {
     "ipv6_not_served": WARNING,
     "not_published": WARNING,
     "exclude_has_no_effect": WARNING,
+    "duckdb_wal_shared": WARNING,
     "games_in_doubt": WARNING,
     "original_lost": WARNING,
     "save_in_doubt": WARNING,

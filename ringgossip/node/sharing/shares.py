@@ -29,6 +29,7 @@ from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.dropped import DroppedFolders
+from ringgossip.node.sharing.duckdb_wals import DuckDbWals
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.names import SharedNames
@@ -64,6 +65,7 @@ class Shares:
         self._folders: dict[ShareFolder, SharedFolder] = {}
         self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
         self._renames: dict[str, RenamedGames] = {}  # by kind
+        self._duckdb_wals = DuckDbWals(engine)
         self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
         self._unattended: list[Path] = []
@@ -78,7 +80,7 @@ class Shares:
 
     def problems(self) -> list[Problem]:
         """Return the problems of all entries, for `status`."""
-        found = [*self.dropped.problems(), *self.skipped.problems()]
+        found = [*self.dropped.problems(), *self.skipped.problems(), *self._duckdb_wals.problems()]
         for share, folder in self._folders.items():
             names = self._names[share]
             outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
@@ -179,6 +181,7 @@ class Shares:
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""
         shares = self._engine.config.share
+        self._duckdb_wals.start()
         self.started.set()  # Waiters resume after the loop below, which has no checkpoint.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.dropped.run)
