@@ -113,13 +113,17 @@ class LazyGroup(click.Group):
 @click.version_option(__version__, prog_name="ringgossip")
 @click.pass_context
 def app(context: click.Context) -> None:
-    """Replicate games, models and training arrays between peers, with no leader.
+    """Send checkpoints and other files between your machines, with no server.
 
-    Your programs keep using ordinary folders. To get checkpoints from machine A to B, and games back:
+    Your programs keep using ordinary folders. To get checkpoints from trainer A to worker B, and its SQLite
+    or JSON Lines files ("games") back:
 
     \b
       A$ ringgossip start --mirror models=./checkpoints --deliver games=./games
       B$ ringgossip join @join.token --deliver models=./checkpoints --share games=./games
+
+    For any other folder, choose a name of your own: --share dataset=./data on one machine, and --deliver
+    dataset=./data on the others.
     """
     if context.invoked_subcommand is None:
         click.echo(context.get_help())

@@ -29,6 +29,12 @@ def command_that(raises: Callable[[], object]) -> Callable[..., object]:
     return run
 
 
+def test_help_begins_with_files_and_offers_a_name_of_your_own(capsys: Captured) -> None:
+    assert main(["--help"]) == 0
+    _usage, first, *rest = capsys.readouterr().out.split("\n\n")
+    assert "files" in first and "games" not in first and "dataset=" in "".join(rest)
+
+
 @pytest.mark.parametrize("arguments", [[], ["--help"], ["-h"]])
 def test_help_lists_every_command_with_its_summary(arguments: list[str], capsys: Captured) -> None:
     assert main(arguments) == 0
