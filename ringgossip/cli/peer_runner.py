@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
 
 _ALONE_WARNING_DELAY = 10.0  # seconds until a peer that has found no other member logs a warning
+_ALONE_POLL = 0.5
 _STOP_MARGIN = 15.0  # seconds that systemd is asked to wait beyond the drain
 _MAX_UNLOGGED = 2**18  # events that wait for the JSON log; a lost member can cause one for each of its files
 _FLUSH_TIMEOUT = 0.5  # seconds to wait at shutdown for a slow reader of the events
@@ -305,13 +306,18 @@ class _PeerRunner:
 
         from ringgossip.cli.members import is_refused
 
-        await trio.sleep(_ALONE_WARNING_DELAY)
+        with trio.move_on_after(_ALONE_WARNING_DELAY):
+            # Enrolled peers start in any order. But after `join`, the user takes `ready:` for success.
+            while True:
+                await trio.sleep(_ALONE_POLL)
+                if self._joining.has_token and peer.monitor.has_dialled_in_vain:
+                    break
         others = [member for member in peer.members() if member.name != peer.name]
         # A seed that is too old has answered, and the log already says what to do about it.
         has_answer = any(member.state == "alive" or is_refused(member) for member in others)
         if peer.monitor.other_seeds and not has_answer:
             seeds = ", ".join(map(str, self._config.seeds)) or "the known addresses"
-            text = f"alone: no member answers at {seeds} yet; is one running there, with its port open?"
+            text = f"alone: no member answers at {seeds} yet; is one running there, with its TCP port open?"
             self._journal.tell(f"{text} Or, {THROUGH_ANOTHER_MEMBER}", "warning")
 
     async def _reload(self, peer: "Peer") -> None:

@@ -78,6 +78,7 @@ class Joining:
             raise UsageError(f"{token} is a file, not a token: write @{token} to read the token from it")
         self._file = Path(os.path.expanduser(token[1:])).absolute() if token.startswith("@") else None  # noqa: PTH111
         self._token = read_token(token) if token and self._file is None else None
+        self.has_token = bool(token)
         self._reported = ""
         self._running: tuple[Path, Joined] | None = None  # the data folder, and who the peer runs as
         self._path = config_path

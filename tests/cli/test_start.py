@@ -43,11 +43,11 @@ def no_peer(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def running(*words: str) -> Iterator[str]:
+def running(*words: str, constants: dict[str, float] | None = None) -> Iterator[str]:
     """Run a command until the block ends, and yield what it printed until it was ready."""
     said = Path(f"{words[0]}.out")
     said.unlink(missing_ok=True)  # Another peer may still write to it.
-    process = Forked(words, said, said, cwd=Path.cwd(), constants={})
+    process = Forked(words, said, said, cwd=Path.cwd(), constants=constants or {})
     try:
         until(lambda: "ready: " in said.read_text() or process.poll() is not None)
         assert process.poll() is None, said.read_text()
@@ -229,6 +229,19 @@ async def test_advertised_address_does_not_replace_the_seeds_of_the_users_token(
     addresses = {"RINGGOSSIP_LISTEN": "127.0.0.1:0", "RINGGOSSIP_ADVERTISE": "127.0.0.1:2"}
     async with open_peer(load_config(None, addresses, data=file.parent)):
         assert read_token(file.read_text().strip()).seeds == ("localhost:1", "127.0.0.1:2")
+
+
+@pytest.mark.slow
+def test_join_and_wait_say_that_no_member_answers(capsys: Captured) -> None:
+    with running(*START):
+        assert main(["wait", "models", "net.bin", "--timeout", "0.1", "--data", "a"]) != 0
+        assert "no node has published it" in capsys.readouterr().err
+    never = {"ringgossip.cli.peer_runner._ALONE_WARNING_DELAY": 1e6}
+    with running("join", "@a/join.token", "--data", "b", "--deliver", "models=m", constants=never):
+        until(lambda: "no member answers" in Path("join.out").read_text())
+        for more in ([], ["--delivered"], ["--version", "1"]):
+            assert main(["wait", "models", "net.bin", "--timeout", "0.1", "--data", "b", *more]) != 0
+            assert "reaches no other member" in capsys.readouterr().err
 
 
 @pytest.mark.slow

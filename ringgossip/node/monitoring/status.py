@@ -384,6 +384,11 @@ class Monitor:
         return self._engine.core.query.seeds()
 
     @property
+    def has_dialled_in_vain(self) -> bool:
+        """Whether every seed and every remembered member has failed to answer."""
+        return self._engine.core.query.join_failed()
+
+    @property
     def missing(self) -> int:
         """The number of wanted artifacts with no complete local copy."""
         return self._engine.core.query.missing_version_count()

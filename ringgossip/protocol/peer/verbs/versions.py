@@ -17,7 +17,13 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.peer.verbs.wait import is_intact, request_download, slot_of, wait_for_catalog
+from ringgossip.protocol.peer.verbs.wait import (
+    is_intact,
+    request_download,
+    slot_of,
+    wait_for_catalog,
+    why_unknown,
+)
 from ringgossip.protocol.policy.eligibility import CODES
 from ringgossip.protocol.replicas.history.trash_queries import Survey
 from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVersion, WaitRequest
@@ -175,7 +181,7 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int, ended: Iterable[Kept
     if not newest_records:
         if slot.origin:
             return f"{slot.origin} has not published it"
-        return "no node has published it"
+        return why_unknown(m)
     if not any(m.catalog.has_history(record) for record in newest_records):
         return f"it is {m.catalog.unlisted(newest_records[0])}"
     available = {record.sequence for record, _holders in m.choice.obtainable(slot)}

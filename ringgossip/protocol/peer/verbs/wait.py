@@ -222,10 +222,22 @@ def _why_timed_out(m: Machines, slot: Slot, wanted: Record | None, newer_than: i
     return m.explainer.why_not_here(wanted, m.tasks.now)
 
 
+def why_unknown(m: Machines) -> str:
+    """Return why the catalog has no record of a name. A node that is cut off cannot know what exists."""
+    is_cut_off = m.membership.seeds() > 0 and len(m.membership.alive()) <= 1
+    has_read_bucket = m.rules.settings.bucket is not None and m.bucket.has_loaded()
+    if is_cut_off and not has_read_bucket:
+        return (
+            "this node reaches no other member, so it does not know whether one has that name; "
+            "check that the first machine runs, and that its TCP port is open"
+        )
+    return "no node has published it"
+
+
 def _why_not_listed(m: Machines, slot: Slot) -> str:
     ended = [record for record in m.choice.records(slot) if slot.origin or m.catalog.hides_older(record)]
     if not ended:
-        return "no node has published it"
+        return why_unknown(m)
     if m.catalog.has_ended_with_history(ended[0]):
         return "it is expired; `ringgossip versions` shows whether a copy is left for `rollback`"
     return f"it is {m.catalog.unlisted(ended[0])}"
