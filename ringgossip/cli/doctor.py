@@ -364,7 +364,7 @@ def check_peer(status: Status) -> list[Finding]:
     if status["status"] != HEALTHY:
         return found
     if status.get("awaits_seeds"):
-        do = "wait a few seconds; then check that a peer runs at `seeds:`, with its port open for TCP and UDP"
+        do = "wait a few seconds; then check that a peer runs at `seeds:`, with its TCP port open"
         return [wrong("peer", "no seed has answered yet", do), *found]
     return [well("peer", str(status["verdict"])), *found]
 
@@ -575,7 +575,7 @@ def check_seeds(config: PeerConfig) -> list[Finding]:
     silent = [f"{seed}: {answers[seed][1]}" for seed in seeds if not answers[seed][0]]
     if met:
         return [well("seeds", "; ".join([f"{names_text(met)} answered", *silent]))]
-    do = "start a peer there, open its port for TCP and UDP, or correct `seeds:`"
+    do = "start a peer there, open its TCP port, or correct `seeds:`"
     return [wrong("seeds", "; ".join(silent), do)]
 
 

@@ -40,7 +40,9 @@ def degraded_by(client: Client, code: str) -> dict[str, str]:
 
 def test_unreachable_seeds_are_reported(start: Start) -> None:
     peer = start("alice", seeds=["127.0.0.1:9"], interval_seconds=0.5)
-    assert "seed" in degraded_by(peer.client, "alone")["text"]
+    alone = degraded_by(peer.client, "alone")
+    assert "seed" in alone["text"]
+    assert "TCP" in alone["remedy"] and "UDP" not in alone["remedy"]  # as in the README
 
 
 def test_disk_below_its_floor_is_reported(start: Start) -> None:

@@ -140,7 +140,7 @@ def _alone(facts: Facts) -> Iterator[Problem]:
         )
     else:
         return
-    yield problem("alone", f"alone: {who}", f"{check} port is open for TCP and UDP; {THROUGH_ANOTHER_MEMBER}")
+    yield problem("alone", f"alone: {who}", f"{check} TCP port is open; {THROUGH_ANOTHER_MEMBER}")
 
 
 def summary_of(facts: Facts, listed: int, here: int, unpublished: int = 0, is_scanning: bool = False) -> str:
