@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 _PAUSE = 1.0
 _COLOURS = {"good": "green", "moving": "blue", "trouble": "red"}
 _ALL = 10**9
+_ADVICE = "what to do"
 
 Cluster = Mapping[str, Any]
 
@@ -82,7 +84,7 @@ def _screen(seen: Cluster, gone: str) -> "Group":
     if gone:
         lines.insert(0, Text(printable(gone), "bold red"))
     left = height - sum(1 + len(line) // width for line in lines)
-    for part in sections(seen, left):
+    for part in sections(seen, left, width):
         head, _, rest = part.partition("\n")
         lines.append(Text.assemble("\n", (head, "dim"), "\n", rest, no_wrap=True, overflow="ellipsis"))
     return Group(*lines)
@@ -93,11 +95,14 @@ def said(seen: Cluster) -> str:
     return printable(seen["verdict"])
 
 
-def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
-    """Return the tables of problems, storage, transfers and nodes, shortened to about `lines` lines."""
+def sections(seen: Cluster, lines: int = _ALL, width: int = _ALL) -> list[str]:
+    """Return the tables of problems, storage, transfers and nodes, shortened to about `lines` lines.
+
+    Advice is wrapped at `width` columns.
+    """
     found = []
     if problems := _problems(seen):
-        found.append(_shortened(problems, lines // 3, seen.get("more_problems", 0)))
+        found.append(_wrapped(problems, width, lines // 3, seen.get("more_problems", 0)))
     found += filter(None, [_kinds(seen.get("kinds", ())), _bucket(seen)])
     if seen["transfers"]:
         # Transfers get at most half of the remaining lines; nodes get the rest.
@@ -122,6 +127,22 @@ def _shortened(text: str, most: int, more: int) -> str:
     return "\n".join([*rows, *([f"and {more} more"] if more else [])])
 
 
+def _wrapped(problems: str, width: int, most: int, more: int) -> str:
+    """Like `_shortened`, but wrap the rows at `width`. The first row is always whole, even beyond `most`."""
+    head, *rows = problems.splitlines()
+    column = head.index(_ADVICE)
+    indent = " " * (column if column <= width // 2 else 2)
+    lines = [head]
+    for number, row in enumerate(rows):
+        wrapped = textwrap.wrap(row, width, subsequent_indent=indent, break_on_hyphens=False)
+        needs_count = more > 0 or number < len(rows) - 1
+        if number > 0 and len(lines) + len(wrapped) + needs_count > max(most, 3):
+            more += len(rows) - number
+            break
+        lines += wrapped
+    return "\n".join([*lines, *([f"and {more} more"] if more else [])])
+
+
 def _problems(seen: Cluster) -> str:
     """Return the table of problems. A peer of an older release has only the sentences in `trouble`."""
     plain = [{"severity": ERROR, "text": each["text"], "nodes": [each["node"]]} for each in seen["trouble"]]
@@ -134,7 +155,7 @@ def _problems(seen: Cluster) -> str:
         )
         for each in seen.get("problems", plain)
     ]
-    return table(("node", "severity", "what to do"), rows) if rows else ""
+    return table(("node", "severity", _ADVICE), rows) if rows else ""
 
 
 def _nodes_text(names: Sequence[str], hosts: Mapping[str, str], limit: int) -> str:

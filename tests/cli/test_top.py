@@ -1,9 +1,12 @@
 """`top` fits the cluster into the terminal's height, living nodes first."""
 
+import io
 from typing import Any
 
+from rich.console import Console
+
 from ringgossip.cli import members
-from ringgossip.cli.top import said, sections
+from ringgossip.cli.top import _screen, said, sections
 
 MB = 2**20
 
@@ -78,6 +81,17 @@ def test_rows_that_do_not_fit_are_counted() -> None:
         shown = [len(part.splitlines()) - 2 for part in parts[1:]]
         assert [shown[0] + hidden[0], shown[1] + hidden[1]] == [30, 50]
     assert [len(part.splitlines()) - 1 for part in sections(cluster)] == [1, 30, 50]
+
+
+def test_advice_is_whole_on_a_narrow_terminal(monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("LINES", "24")
+    advice = " ".join(f"word-{number}" for number in range(25))
+    cluster = seen(node("a")) | {"mood": "trouble", "trouble": [{"node": "a", "text": advice}] * 3}
+    console = Console(width=80, file=io.StringIO())
+    console.print(_screen(cluster, ""))
+    shown = " ".join(console.file.getvalue().split())
+    assert shown.count(advice) == 1 and "and 2 more" in shown
 
 
 def test_verdict_escapes_control_characters() -> None:
