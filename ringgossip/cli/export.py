@@ -400,6 +400,8 @@ def _variables_left_behind(environment: dict[str, str]) -> list[str]:
     settings = [found.variable for key, found in from_environment(environment).items() if key not in in_unit]
     if environment.get(TOKEN_VARIABLE, "").startswith("@"):  # The service would miss a new token in the file.
         settings.append(TOKEN_VARIABLE)
+    if environment.get("PYTHONUTF8") == "1":  # `doctor` advises it for names beyond ASCII.
+        settings.append("PYTHONUTF8")
     return sorted([*settings, *(name for name in environment if name.startswith("AWS_"))])
 
 

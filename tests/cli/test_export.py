@@ -150,6 +150,13 @@ def test_variable_that_the_unit_lacks_is_named_without_its_value(
     assert variable in err and "hush" not in out + err
 
 
+def test_utf8_mode_that_the_unit_lacks_is_named(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONUTF8", "1")
+    assert main(["export", "systemd", "--config", "/etc/x/node.yaml"]) == 0
+    out, err = capsys.readouterr()
+    assert "PYTHONUTF8" in err and "PYTHONUTF8" not in out
+
+
 def test_containers_have_the_time_to_drain(capsys: Captured, tmp_path: Path) -> None:
     [service] = yaml.safe_load(exported(capsys, "compose", "--drain", "100"))["services"].values()
     assert int(service["stop_grace_period"].rstrip("s")) > 100
