@@ -27,7 +27,8 @@ from ringgossip.errors import ArtifactRefused, OperationFailed
 SKIPPED_BYTES: Final = "skipped_bytes"  # the metadata key for what precedes the first game
 _COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
 _PARQUET: Final = b"PAR1"
-_AS_FILES: Final = "share it as the kind `files` (`ringgossip help example-programs`)"
+_OWN_NAME: Final = "share it under a name of your own, as in --share rollouts=DIR"
+_CONTROL_BYTE: Final = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")  # Text has none, but may have colours.
 # A first line that only opens a value, or that breaks off before an indented one.
 _SPREAD: Final = re.compile(rb"[\[{ ]+\r?\n|[^\n]*[\[{,] *\r?\n[ \t]")
 _START_BYTES: Final = 4096
@@ -48,10 +49,10 @@ def why_not_lines(start: bytes) -> str | None:
     for magic, program in _COMPRESSED.items():
         if start.startswith(magic):
             return (
-                f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it, or {_AS_FILES}"
+                f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it, or {_OWN_NAME}"
             )
     if start.startswith(_PARQUET):
-        return f"is Parquet, not JSON Lines or SQLite: {_AS_FILES}"
+        return f"is Parquet, not JSON Lines or SQLite: {_OWN_NAME}"
     if problem := check_start(start):
         return f"{problem}, so it is not JSON Lines: remove what precedes the first game"
     if _SPREAD.match(start[:_START_BYTES].removeprefix(codecs.BOM_UTF8).lstrip()):
@@ -70,7 +71,13 @@ def first_game(text: bytes) -> int | None:
 def why_not_database(start: bytes) -> str:
     """Return why a file is refused that has neither SQLite's header nor a game in a line."""
     is_explained = check_start(start) is None or start.startswith((*_COMPRESSED, _PARQUET))
-    return (is_explained and why_not_lines(start)) or "is not an SQLite database, or is encrypted"
+    if is_explained and (why := why_not_lines(start)):
+        return why
+    if start.startswith(_SQLITE):
+        return "is not an SQLite database: its header is cut short"
+    if _CONTROL_BYTE.search(start) is None:  # For example, CSV.
+        return f"is not an SQLite database or JSON Lines, but other text: {_OWN_NAME}"
+    return f"is not an SQLite database, or is encrypted: to send it as it is, {_OWN_NAME}"
 
 
 def is_lines(path: Path) -> bool:

@@ -279,8 +279,10 @@ def test_lines_are_published_under_any_name(author: Author, start: bytes) -> Non
         (b"[12:00:01] worker started\n" * 9, "is not an SQLite database"),
         (b'{\n  "board": "hex8"\n}\n', "is pretty-printed JSON"),
         (b"\x1f\x8b\x08" + bytes(200), "is compressed with gzip"),
-        (b"\x1f\x8b\x08" + bytes(200), "kind `files`"),
-        (b"PAR1" + bytes(200), "kind `files`"),
+        (b"\x1f\x8b\x08" + bytes(200), "a name of your own"),
+        (b"PAR1" + bytes(200), "Parquet.*a name of your own"),
+        (b"prompt,reward\r\ncaf\xe9,1\r\n" * 9, "but other text.*a name of your own"),
+        (bytes(range(1, 200)), "is encrypted"),
     ],
 )
 def test_file_without_a_game_is_refused_under_another_name(author: Author, data: bytes, reason: str) -> None:
