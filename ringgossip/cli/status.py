@@ -14,7 +14,7 @@ from ringgossip._base.text import bytes_text, count_text, names_text, printable,
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.cli.transfers import waiting_table
-from ringgossip.problems import ERROR, FATAL, HEALTHY, WARNING, Problem
+from ringgossip.problems import ERROR, FATAL, HEALTHY, USUAL_IN_A_SMALL_CLUSTER, WARNING, Problem
 
 _MAX_ROWS = 4  # of each table, without --all
 
@@ -32,7 +32,7 @@ _LABELS = {
     "sync failures": "failed transfers",
     "sync last_completed_seconds_ago": "time since the last download",
     "sync budget": "byte budget",
-    "sync below_copies": "published here, with too few copies",
+    "sync below_copies": "stored here, with too few copies",
     "sync oldest_below_copies_seconds": "longest wait for copies",
     "sync lag_seconds": "age of the oldest unsent or late change",
     "kept count": "kept older versions of databases",
@@ -82,6 +82,8 @@ def folders_text(folders: Sequence[Mapping[str, str]]) -> str:
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:
     # The verdict of a peer that is not healthy is its first problem. A healthy one's may be its lag.
     others = problems_of(status)[status["status"] != HEALTHY :]
+    if not everything:
+        others = [other for other in others if not other.remedy.startswith(USUAL_IN_A_SMALL_CLUSTER)]
     warnings = [
         printable(f"{other.severity}: {other.message}")
         for other in others
@@ -151,9 +153,9 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "artifacts", [
         phrase("{} in the cluster", "sync artifacts", always=True),
         phrase("{} stored here", "sync held", always=True),
+        phrase("{} of those below the target of copies", "sync below_copies"),
         phrase("{} missing", "sync missing"),
         phrase("{} lost", "sync lost"),
-        phrase("{} of ours below their target of copies", "sync below_copies"),
         phrase("lag {}", "sync lag_seconds"),
     ]  # fmt: skip
     yield "downloads", [
@@ -175,8 +177,9 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} for others", "stored backup_bytes", always=True),
         phrase("{} in reserve", "stored reserve_bytes", always=True),
     ]  # fmt: skip
+    growth = values.get("disk growth_bytes_per_day") or 0
     yield "disk", [
-        phrase("grows by {} a day", "disk growth_bytes_per_day"),
+        phrase("grows by {} a day", "disk growth_bytes_per_day") if growth > 0 else "",
         phrase("at its limit in {}", "disk limit_in_seconds"),
         phrase("{} of kept versions", "kept bytes"),
         phrase("checking {}", "checking bytes"),
@@ -273,7 +276,7 @@ def _number(name: str, value: Any) -> str:
     if value is None or isinstance(value, str):
         return value or "-"
     if "bytes" in name:
-        return bytes_text(value)
+        return f"-{bytes_text(-value)}" if value < 0 else bytes_text(value)
     if name.endswith(("seconds", "seconds_ago")):
         return seconds_text(value)
     return f"{value:.1f}" if isinstance(value, float) else str(value)

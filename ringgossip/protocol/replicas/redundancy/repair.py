@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from ringgossip._base.passes import Survey, rest_after
 from ringgossip._base.text import names_text, quoted
+from ringgossip.config.settings import DEFAULT_COPIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
     CopiesComplete,
@@ -34,7 +35,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.problems import Problem, problem
+from ringgossip.problems import USUAL_IN_A_SMALL_CLUSTER, Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell
 from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
@@ -467,6 +468,8 @@ class Repair:
             remedy = "add nodes, or lower `copies`: a bucket counts as one copy of the kinds that it takes"
         else:
             remedy = "add nodes or a bucket, or lower `copies`"
+        if all(self._rules.settings.copies_of(kind) == DEFAULT_COPIES for kind in kinds):
+            remedy = f"{USUAL_IN_A_SMALL_CLUSTER}; otherwise {remedy}"
         return [problem("cluster_too_small", text, remedy)]
 
     def _zone_problems(self) -> list[Problem]:
