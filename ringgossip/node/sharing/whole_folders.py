@@ -59,13 +59,13 @@ class FoundFolders:
         with suppress(OSError):  # The caller reports an unreadable folder.
             if name in self._digests or (
                 is_one_version(self._share, path, lambda: self._has_signs(name, real))
-                and not self._is_split_by_exclude(name, real)
+                and not self._is_split_by_exclude(name)
                 and (self._share.folders is True or not self._is_in_pieces(name, real))
             ):
                 self._taken[name] = changed
         return name in self._taken
 
-    def _is_split_by_exclude(self, name: str, real: Path) -> bool:
+    def _is_split_by_exclude(self, name: str) -> bool:
         """Return whether a checkpoint is listed file by file, and note that for the folders inside it.
 
         The Trainer with DeepSpeed saves its optimizer state in `checkpoint-5/global_step5/`.
@@ -73,8 +73,6 @@ class FoundFolders:
         is_inside_one = not self._splitting.isdisjoint(folders_above(name))
         if not (is_inside_one or splits(self._share, name.removesuffix("/"))):
             return False
-        if self._is_delivered(real):
-            self.published_whole.add(name)
         if name in self.published_whole:
             return False
         self._splitting.add(name)

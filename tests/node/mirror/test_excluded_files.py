@@ -83,6 +83,10 @@ async def test_new_run_splits_a_name_that_was_whole_and_has_ended(run: Run) -> N
     await trio.sleep(70)
     await restart_with(run, PATTERN)
     assert run.listed() == {"checkpoint-2/"} | paths(1)
+    for name in paths(1):
+        await run.a.peer.withdraw(f"models/a/{name}")
+    await restart_with(run, PATTERN)
+    assert run.listed() == {"checkpoint-2/"}
 
 
 @on_peers()
@@ -141,3 +145,12 @@ async def test_rotation_ends_the_folders_that_were_published_whole(run: Run) -> 
         assert files(run) >= paths(step) and not run.problem("save_in_doubt")
     await trio.sleep(20)
     assert files(run) == paths(4, 5, 6)
+
+
+@on_peers(share=mirror(PATTERN))
+async def test_rotation_works_if_the_optimizer_takes_longer_than_the_settle_time(run: Run) -> None:
+    for step in (1, 2, 3):
+        await run.save(f"checkpoint-{step}/model.bin", f"checkpoint-{step}/optimizer.pt", rest=20)
+        (run.folder / f"checkpoint-{step}/trainer_state.json").write_text(f'{{"global_step": {step}}}')
+        await run.save(delete=f"checkpoint-{step - 1}" if step > 1 else "", rest=70)
+        assert files(run) == paths(step)
