@@ -25,6 +25,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from functools import lru_cache
 from typing import Final
 
+from ringgossip._base.quoting import quoted
 from ringgossip.errors import UsageError
 from ringgossip.strategies import PLANS
 
@@ -179,7 +180,7 @@ def normalise_kind(word: str, kinds: Collection[str] = KINDS) -> str:
     close = get_close_matches(word[:64].lower(), words, n=1)
     hint = f"; did you mean {close[0]!r}?" if close else ""
     if not close and is_kind_name(word) and word != "all":
-        hint = f"; or start this peer with --share {word}=DIR or --deliver {word}=DIR"
+        hint = f"; or start this peer with --share {quoted(word)}=DIR or --deliver {quoted(word)}=DIR"
     raise UsageError(f"{word[:64]!r} is not a kind of artifact: use one of {', '.join(kinds)}{hint}")
 
 

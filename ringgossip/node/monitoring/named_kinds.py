@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.passes import Survey
-from ringgossip._base.text import count_text, names_text
+from ringgossip._base.text import count_text, names_text, quoted
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.identity.member import Member
@@ -55,7 +55,9 @@ def _unnamed_note(held: Counter[str], config: PeerConfig) -> Problem:
         "this start names; they stay, but are neither sent nor handed over by a drain"
     )
     return problem(
-        "name_not_started", text, f"to use them, start this peer with --share or --deliver {kinds[0]}=DIR"
+        "name_not_started",
+        text,
+        f"to use them, start this peer with --share or --deliver {quoted(kinds[0])}=DIR",
     )
 
 
