@@ -47,7 +47,7 @@ RSYNC_OPTIONS = (
     ("--whole-file",),
     ("--whole-file", *ZSTD),
     ("--no-whole-file", *ZSTD),
-    ("--no-whole-file", "--block-size=128", *ZSTD),
+    ("--no-whole-file", "--block-size=64", *ZSTD),  # Of 16 to 128 bytes, that was best for the smallest update.
 )
 
 
@@ -64,7 +64,7 @@ WARM_UP = (Save("", 0), Save("", 1))
 RUNS = {
     "bf16": (
         Save("first copy", 0),
-        Save("second save: 1 step at 1e-6", 1),
+        Save("", 1),
         Save("1 step at 1e-6", 1),
         Save("10 steps at 1e-6", 10),
         Save("1 step at 5e-5", 1, 5e-5),
