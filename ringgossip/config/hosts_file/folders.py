@@ -5,6 +5,7 @@ which the user has to ask for.
 """
 
 import posixpath
+from functools import partial
 from glob import escape
 from typing import Any, Final
 
@@ -17,9 +18,11 @@ DEFAULT_PATH: Final = "~/ringrift/ai-service"  # what the sync daemon assumes wi
 _COPIES: Final = ["synced", "synced_*", "*_synced", "*_synced.db", "/owc_imports"]
 _COPIED_GAMES: Final = ["/fetched", "/pulled", "/cluster_sync", "/daemon_sync", "/s3_downloads"]
 _DAMAGED: Final = ["quarantine", "corrupted"]  # Their checks make these beside any database.
+_NOT_ORIGINALS: Final = [*_COPIES, *_DAMAGED]
+_ARCHIVES: Final = ["archive", "archived"]
 _RATINGS: Final = ["unified_elo.db", "elo_*.db"]
 _CANDIDATES: Final = "candidate_*.pth"
-_UNFINISHED_EXPORT: Final = "tmp????????.npz"  # The exporter checks this file of `mkstemp`, and renames it.
+_UNFINISHED_NPZ: Final = "tmp????????.npz"  # The exporter checks this file of `mkstemp`, and renames it.
 # Each trainer merges the games that it has into these. They need copies, but would give other trainers every
 # game again. A player may record into a file of the same name, so only a trainer's get a prefix.
 _MERGED: Final = "canonical_*.db"
@@ -30,26 +33,29 @@ NOT_SHARED: Final = (
     "quarantined and archived files, and the folders with the sync daemon's copies",
 )
 
-Entries = list[dict[str, Any]]
+Entry = dict[str, Any]  # of `share:` or `deliver:`; its keys are printed in this order
 
 
-def _base(host: HostRules) -> str:
-    path = posixpath.normpath(host.path or DEFAULT_PATH)
-    # Some files name the checkout, and not the service in it.
-    return f"{path}/ai-service" if posixpath.basename(path).lower() == "ringrift" else path
+def _entry(kind: str, folder: str, match: str, **keys: Any) -> Entry:
+    return {"kind": kind, "folder": folder, "match": match, **keys}
 
 
 def _folders(host: HostRules) -> dict[str, str]:
-    base, given = _base(host), {key: posixpath.normpath(path) for key, path in host.storage_paths.items()}
+    """Return the folders in which a host's programs keep `games`, `models`, `npz` and `selfplay` jobs."""
+    base = posixpath.normpath(host.path or DEFAULT_PATH)
+    if posixpath.basename(base).lower() == "ringrift":
+        base += "/ai-service"  # Some files name the checkout, and not the service in it.
+    from_file = {key: posixpath.normpath(path) for key, path in host.storage_paths.items()}
     return {
-        "games": given.get("games", f"{base}/data/games"),
-        "models": given.get("models", f"{base}/models"),
-        "npz": given.get("npz", given.get("training_data", f"{base}/data/training")),
+        "games": from_file.get("games", f"{base}/data/games"),
+        "models": from_file.get("models", f"{base}/models"),
+        "npz": from_file.get("npz", from_file.get("training_data", f"{base}/data/training")),
+        "selfplay": f"{base}/data/selfplay",
     }
 
 
-def _top_of(folder: str, match: str) -> tuple[str, str, list[str]]:
-    """Return folder, `match` and `exclude` that give the databases directly in a folder its name as a prefix.
+def _share_with_prefix(folder: str, match: str) -> Entry:
+    """Return an entry that shares the databases directly in a folder, with its name as their prefix.
 
     Both data/selfplay and data/games have a canonical_hex8_2p.db. Shared from the parent folder, the first is
     named selfplay/canonical_hex8_2p.db. Scans follow no symlink to a folder, so that is resolved here.
@@ -57,56 +63,59 @@ def _top_of(folder: str, match: str) -> tuple[str, str, list[str]]:
     if posixpath.islink(here := posixpath.expanduser(folder)):
         folder = posixpath.realpath(here)
     parent, name = posixpath.split(folder)
-    return parent, f"{escape(name)}/{match}", ["*_synced.db", f"/{escape(name)}/*/*", f"/[!{name[:1]}]*"]
+    in_subfolders = f"/{escape(name)}/*/*"
+    other_folders = f"/[!{name[:1]}]*"  # Scans can skip what begins with another letter.
+    exclude = ["*_synced.db", in_subfolders, other_folders]
+    return _entry("games", parent, f"{escape(name)}/{match}", dedupe=True, exclude=exclude)
 
 
-def _merged_entry(host: HostRules) -> tuple[str, str, list[str]] | None:
-    """Return `_top_of` for a trainer's merged databases, unless played games have that prefix."""
-    entry = _top_of(_folders(host)["games"], _MERGED)
-    return entry if host.role == "training" and entry[1] != f"selfplay/{_MERGED}" else None
+def _merged_entry(host: HostRules) -> Entry | None:
+    """Return the entry that shares a trainer's merged databases, unless played games have that prefix."""
+    entry = _share_with_prefix(_folders(host)["games"], _MERGED)
+    return entry if host.role == "training" and entry["match"] != f"selfplay/{_MERGED}" else None
 
 
 def _merged_names(rules: ClusterRules, host: HostRules) -> list[str]:
     """Return the `exclude` for the merged databases of all trainers, also of those that are added later."""
     entries = filter(None, map(_merged_entry, (host, *rules.hosts.values())))
-    return sorted({f"/games/{_MERGED}", *(f"/{match}" for _, match, _ in entries)})
+    return sorted({f"/games/{_MERGED}", *(f"/{entry['match']}" for entry in entries)})
 
 
-def suggest_share(host: HostRules) -> Entries:
+def suggest_share(host: HostRules) -> list[Entry]:
     """Return `share:` entries: games everywhere, and models and npz where they are made."""
     if host.role == "proxy":
         return []
-    folders, data = _folders(host), f"{_base(host)}/data"
-    left_out = [*_COPIES, *_DAMAGED]
-    merged = _merged_entry(host)
-    games = [
-        (
-            folders["games"],
-            "*.db",
-            [*left_out, *_COPIED_GAMES, *_RATINGS, *([f"/{_MERGED}"] if merged else [])],
-        ),
-        (f"{data}/selfplay", "*/*.db", left_out),
-        (f"{data}/selfplay", "*.jsonl", [*left_out, "/cluster_jsonl"]),
-        _top_of(f"{data}/selfplay", "*.db"),
-        *filter(None, [merged]),
+    folders = _folders(host)
+    share_games = partial(_entry, "games", dedupe=True)
+    not_played_here = [*_NOT_ORIGINALS, *_COPIED_GAMES, *_RATINGS]
+    if merged := _merged_entry(host):
+        not_played_here.append(f"/{_MERGED}")
+    entries = [
+        # The host's own databases.
+        share_games(folders["games"], "*.db", exclude=not_played_here),
+        # The databases in the folders of self-play jobs.
+        share_games(folders["selfplay"], "*/*.db", exclude=[*_NOT_ORIGINALS]),
+        # JSON Lines, without those that `deliver:` brings from other hosts.
+        share_games(folders["selfplay"], "*.jsonl", exclude=[*_NOT_ORIGINALS, "/cluster_jsonl"]),
+        # The databases directly in data/selfplay, whose names also occur in data/games.
+        _share_with_prefix(folders["selfplay"], "*.db"),
     ]
-    entries: Entries = [
-        {"kind": "games", "folder": folder, "match": match, "dedupe": True, "exclude": exclude}
-        for folder, match, exclude in games
-    ]
+    if merged:
+        entries.append(merged)
     if host.role in ("training", "coordinator"):
-        models = {"kind": "models", "folder": folders["models"], "match": "*.pth", "sidecars": [".sha256"]}
+        share_models = partial(_entry, "models", folders["models"], sidecars=[".sha256"])
         entries += [
-            models | {"dedupe": True, "exclude": [*left_out, "archive", "archived", f"/{_CANDIDATES}"]},
-            # The clean-up deletes old candidates, which ends them. Any other deleted model stays listed.
-            models | {"match": _CANDIDATES, "mirror": True, "folders": False, "exclude": ["/*/*"]},
-            {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "dedupe": True}
-            | {"exclude": [*left_out, _UNFINISHED_EXPORT]},
+            # No mirror: a deleted model stays listed.
+            share_models("*.pth", dedupe=True, exclude=[*_NOT_ORIGINALS, *_ARCHIVES, f"/{_CANDIDATES}"]),
+            # A mirror, so that a candidate ends when the clean-up deletes it.
+            share_models(_CANDIDATES, mirror=True, folders=False, exclude=["/*/*"]),
+            # Training arrays, once the exporter has checked them.
+            _entry("npz", folders["npz"], "*.npz", dedupe=True, exclude=[*_NOT_ORIGINALS, _UNFINISHED_NPZ]),
         ]
     return entries
 
 
-def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
+def suggest_deliver(rules: ClusterRules, host: HostRules) -> list[Entry]:
     """Return `deliver:` rules, only for kinds that the host downloads anyway: a rule implies `want:`."""
     if not (rules.enabled and host.receives):
         return []
@@ -115,33 +124,22 @@ def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
         kinds = {kind for entry in rules.external_storage if entry.host == host.name for kind in entry.kinds}
     kinds -= set(rules.excluded.get(host.name, ()))
     folders = _folders(host)
-    # `replace`, because the copies that rsync left there would hold back every new version of their names.
-    selfplay = f"{_base(host)}/data/selfplay"
-    entries: Entries = [
-        {
-            "kind": "games",
-            "folder": f"{folders['games']}/synced",
-            "match": "*.db",
-            "exclude": _merged_names(rules, host),
-            "dedupe": True,
-        },
+    entries = [
+        # Other hosts' databases go where the sync daemon puts its copies.
+        _entry("games", f"{folders['games']}/synced", "*.db", exclude=_merged_names(rules, host)),
         # `once`, because each host runs the clean-up, and may do so before the author.
-        {"kind": "models", "folder": folders["models"], "match": _CANDIDATES, "once": True, "dedupe": True},
-        {"kind": "models", "folder": folders["models"], "match": "*.pth", "dedupe": True},
-        {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "dedupe": True},
+        _entry("models", folders["models"], _CANDIDATES, once=True),
+        # Programs load other models and training arrays from the folders in which they are made.
+        _entry("models", folders["models"], "*.pth"),
+        _entry("npz", folders["npz"], "*.npz"),
         # The discovery expects a job's JSON Lines under the path that they have on their author.
-        {"kind": "games", "folder": selfplay, "match": "*/*.jsonl", "by_node": False, "dedupe": True},
+        _entry("games", folders["selfplay"], "*/*.jsonl", by_node=False),
         # Programs append to one name directly in data/selfplay on each host, also on trainers. The readers
         # of those files search all of data/selfplay, and this subfolder is not shared.
-        {
-            "kind": "games",
-            "folder": f"{selfplay}/cluster_jsonl",
-            "match": "*.jsonl",
-            "exclude": ["/*/*"],
-            "dedupe": True,
-        },
+        _entry("games", f"{folders['selfplay']}/cluster_jsonl", "*.jsonl", exclude=["/*/*"]),
     ]
-    return [entry | {"replace": True} for entry in entries if entry["kind"] in kinds]
+    # `replace`, because the copies that rsync left there would hold back every new version of their names.
+    return [entry | {"dedupe": True, "replace": True} for entry in entries if entry["kind"] in kinds]
 
 
 def suggest_want(rules: ClusterRules, host: HostRules) -> list[str | dict[str, Any]]:
