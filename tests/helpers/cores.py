@@ -23,6 +23,8 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, ReplicaSettings, RuleSettings
+from ringgossip.simulation.kernel import VERB
+from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.artifacts import CLUSTER
@@ -84,6 +86,17 @@ def core(world: World, index: int) -> PeerCore:
     return running
 
 
+def give_input(node: Node, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> None:
+    """Have a node call an input of its core, such as `core.pin`, and perform the effects.
+
+    The node supplies the argument `now`. While it is paused or busy, the input waits in its queue.
+    """
+    if keywords:
+        give_input(node, lambda now: method(*arguments, **keywords, now=now))
+    else:
+        node.give(VERB, 0, method, *arguments)  # The first two only label the input in the run's trace.
+
+
 def wanting_of(peer: PeerCore, key: ArtifactKey, node: str) -> Any:
     """Return why, in the view of `peer`, a node wants the newest version of an artifact, or why not."""
     record, other = peer.query.record(key), peer.query.peer_named(node)
@@ -100,7 +113,7 @@ def quiet(count: int, **rules: Any) -> list[PeerSpec]:
 def sync(world: World, index: int, within: float = 60.0, **asked: Any) -> SyncReport:
     """Let peer `index` sync, and wait for its report."""
     node, ticket = world.nodes[index], next(_tickets)
-    node.give(3, 0, core(world, index).sync, ticket, SyncRequest(**asked))
+    give_input(node, core(world, index).sync, ticket, SyncRequest(**asked))
     assert world.run_until(lambda: ticket in node.answers, within, 0.05) is not None
     report: SyncReport = node.answers[ticket]
     return report
@@ -109,7 +122,7 @@ def sync(world: World, index: int, within: float = 60.0, **asked: Any) -> SyncRe
 def drain(world: World, index: int, seconds: float) -> DrainReport:
     """Let peer `index` drain, and wait for its report."""
     node, ticket = world.nodes[index], next(_tickets)
-    node.give(3, 0, core(world, index).drain, ticket, seconds)
+    give_input(node, core(world, index).drain, ticket, seconds)
     assert world.run_until(lambda: ticket in node.answers, seconds + 1.0, 0.05) is not None
     report: DrainReport = node.answers[ticket]
     return report
@@ -118,7 +131,7 @@ def drain(world: World, index: int, seconds: float) -> DrainReport:
 def start(world: World, index: int, asked: Request) -> int:
     """Give peer `index` a request, and return its ticket."""
     ticket = next(_tickets)
-    world.nodes[index].give(3, 0, core(world, index).request, ticket, asked)
+    give_input(world.nodes[index], core(world, index).request, ticket, asked)
     return ticket
 
 
@@ -134,7 +147,7 @@ def request(world: World, index: int, asked: Request, within: float = 120.0) -> 
 def act(world: World, index: int, step: Callable[[Machines, float], Out]) -> None:
     """Run one step of a state machine of peer `index` as an input."""
     m = core(world, index).machines
-    world.nodes[index].give(3, 0, lambda now: finish(m, step(m, now), now))
+    give_input(world.nodes[index], lambda now: finish(m, step(m, now), now))
 
 
 def ask(world: World, index: int, record: Record, priority: str = "normal") -> None:

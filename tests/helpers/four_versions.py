@@ -42,7 +42,7 @@ def version(sequence: int) -> Record:
     return record_of(manifest_of(DATA[sequence], CHUNK), "selfplay.db", sequence, kind="games")
 
 
-def follow(store: Store, *sequences: int) -> None:
+def follow(store: Store, *, sequences: list[int]) -> None:
     for sequence in sequences:
         assert store.finalise(download(store, sequence)).read_bytes() == DATA[sequence]
         if sequence > 1:

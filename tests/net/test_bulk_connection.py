@@ -111,8 +111,8 @@ async def test_bodies_go_both_ways_on_a_bulk_connection(nodes) -> None:
         await link_with_bulk(alice, bob)
         before = len(bob.core.told("chunk_stored"))
         bodies = {1000 + number: os.urandom(700_000) for number in range(8)}
-        alice.perform([alice.give(bob, 2, index, body) for index, body in bodies.items()])
-        bob.perform([bob.give(alice, 3, index, body) for index, body in bodies.items()])
+        alice.perform([alice.give(bob, request=2, index=index, data=body) for index, body in bodies.items()])
+        bob.perform([bob.give(alice, request=3, index=index, data=body) for index, body in bodies.items()])
         await bob.core.until("chunk_stored", before + 8)
         await alice.core.until("chunk_stored", 8)
         await alice.core.until("chunk_sent", before + 8)
@@ -125,10 +125,10 @@ async def test_bodies_go_both_ways_on_a_bulk_connection(nodes) -> None:
 async def test_a_few_small_bodies_get_no_bulk_connection_but_a_megabyte_does(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        alice.perform([alice.give(bob, 1, number, bytes(65536)) for number in range(3)])
+        alice.perform([alice.give(bob, request=1, index=number, data=bytes(65536)) for number in range(3)])
         await bob.core.until("chunk_stored", 3)
         assert alice.links._budget.open == 0
-        alice.perform([alice.give(bob, 1, 3, bytes(MEGABYTE))])
+        alice.perform([alice.give(bob, request=1, index=3, data=bytes(MEGABYTE))])
         await until_async(lambda: bulk_of(bob))
 
 
@@ -146,7 +146,7 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
 
         monkeypatch.setattr(bob.chunks, "verify_and_write", noted)
         for index in (4000, 4001, 4002, 4003):
-            chunk = alice.give(bob, 8, index, os.urandom(100_000))
+            chunk = alice.give(bob, request=8, index=index, data=os.urandom(100_000))
             bob.chunks.hashes[index] = bob.core.wanted[8, index]
             bob.perform([Send(alice.peer_id, GetChunks(8, chunk.root, (index,)), LINK)])
             if index == 4001:
@@ -157,7 +157,7 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
         # bodies are handled in order, so the others are done
         await bob.core.until("chunk_stored", stored + 2)
         bob.chunks.full = True
-        alice.perform([alice.give(bob, 8, 4004, bytes(100_000))])
+        alice.perform([alice.give(bob, request=8, index=4004, data=bytes(100_000))])
         assert await bob.core.until("chunk_unstored") == [(8, 4004, "the disk is full")]
         assert writers == ["ringgossip-bulk-receive"] * 5
         assert bob.core.told("chunk_bad") == [(8, 4001)]
@@ -173,7 +173,7 @@ async def test_bulk_connection_uses_the_diallers_fastest_cipher(nodes, monkeypat
     monkeypatch.setattr(streams_module, "quickest_cipher", lambda: cipher)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
-        alice.perform([alice.give(bob, 9, 5000, b"a body")])
+        alice.perform([alice.give(bob, request=9, index=5000, data=b"a body")])
         await bob.core.until("chunk_stored", len(bob.core.told("chunk_stored")) + 1)
         connections = [bulk_of(node) for node in (alice, bob)]
         assert {type(bulk.sealer._aead) for bulk in connections} == {CIPHERS[cipher]}
@@ -209,10 +209,12 @@ def test_faster_cipher_is_chosen(monkeypatch) -> None:
 async def test_unreadable_dropped_and_unwanted_bodies_do_not_stop_the_others(nodes, monkeypatch) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
-        unwanted, unreadable = (alice.give(bob, 5, index, bytes(300_000)) for index in (2000, 2001))
+        unwanted, unreadable = (
+            alice.give(bob, request=5, index=index, data=bytes(300_000)) for index in (2000, 2001)
+        )
         del alice.chunks.chunks[2001]
         del bob.core.wanted[5, 2000]
-        alice.perform([unwanted, unreadable, alice.give(bob, 6, 2002, b"last")])
+        alice.perform([unwanted, unreadable, alice.give(bob, request=6, index=2002, data=b"last")])
         await alice.core.until("chunk_unreadable")
         with trio.fail_after(TIMEOUT):
             # A thread writes the body; the trio thread releases its buffer a moment later.
@@ -247,7 +249,7 @@ async def test_body_written_as_its_link_ends_is_still_reported(nodes, monkeypatc
             return good and right
 
         monkeypatch.setattr(bob.chunks, "verify_and_write", last)
-        chunk = alice.give(bob, 8, 5000, os.urandom(100_000))
+        chunk = alice.give(bob, request=8, index=5000, data=os.urandom(100_000))
         bob.chunks.hashes[5000] = bob.core.wanted[8, 5000]
         bob.perform([Send(alice.peer_id, GetChunks(8, chunk.root, (5000,)), LINK)])
         before = len(bob.core.told("chunk_stored"))
@@ -283,7 +285,7 @@ async def test_body_damaged_in_transit_is_resent_without_blame(nodes, monkeypatc
             sealed[500] ^= 1
 
         monkeypatch.setattr(BodySealer, "seal", seal_and_flip)
-        alice.perform([alice.give(bob, 7, 3000, bytes(300_000))])
+        alice.perform([alice.give(bob, request=7, index=3000, data=bytes(300_000))])
         await bob.core.until("chunk_stored")
         await alice.core.until("bulk_failed")
         assert bob.chunks.written[3000] == bytes(300_000)
@@ -305,7 +307,7 @@ async def test_bodies_use_the_link_when_no_thread_can_start(nodes, monkeypatch) 
         await alice.link(bob)
         alice.links.all()[0].expect_bodies()
         await alice.core.until("bulk_failed")
-        alice.perform([alice.give(bob, 1, 0, bytes(65536))])
+        alice.perform([alice.give(bob, request=1, index=0, data=bytes(65536))])
         await bob.core.until("chunk_stored")
         assert not alice.core.told("link_broken") and alice.links._budget.open == 0
 

@@ -277,7 +277,7 @@ async def test_chunk_arrives_intact_and_is_reported_on_both_sides(nodes) -> None
     body = os.urandom(3 * MEGABYTE + 17)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        alice.perform([alice.give(bob, 7, 3, body)])
+        alice.perform([alice.give(bob, request=7, index=3, data=body)])
         assert await bob.core.until("chunk_stored") == [(7, 3, len(body))]
         assert await alice.core.until("chunk_sent") == [(7, 3, len(body))]
         assert bob.chunks.written == {3: body}
@@ -287,7 +287,9 @@ async def test_chunk_arrives_intact_and_is_reported_on_both_sides(nodes) -> None
 async def test_chunks_leave_in_the_order_in_which_they_were_granted(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        alice.perform([alice.give(bob, 1, index, os.urandom(65536)) for index in range(20)])
+        alice.perform(
+            [alice.give(bob, request=1, index=index, data=os.urandom(65536)) for index in range(20)]
+        )
         assert [index for _, index, _ in await alice.core.until("chunk_sent", 20)] == list(range(20))
         await bob.core.until("chunk_stored", 20)
         assert bob.chunks.written == alice.chunks.chunks
@@ -304,7 +306,9 @@ async def test_control_messages_overtake_bodies(nodes) -> None:
             return []
 
         bob.core.on_input = note
-        alice.perform([alice.give(bob, 1, index, bytes(4 * MEGABYTE)) for index in range(6)])
+        alice.perform(
+            [alice.give(bob, request=1, index=index, data=bytes(4 * MEGABYTE)) for index in range(6)]
+        )
         alice.perform([Send(bob.peer_id, CatalogRoot(b"8 octets"), LINK)])
         await bob.core.until("chunk_stored", 6)
         assert order.index("receive") <= 1
@@ -313,7 +317,7 @@ async def test_control_messages_overtake_bodies(nodes) -> None:
 async def test_chunk_with_a_wrong_hash_is_reported_and_not_stored(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        grant = alice.give(bob, 1, 0, b"what was promised")
+        grant = alice.give(bob, request=1, index=0, data=b"what was promised")
         alice.chunks.chunks[0] = b"what never was so"
         alice.perform([grant])
         assert await bob.core.until("chunk_bad") == [(1, 0)]
@@ -324,7 +328,7 @@ async def test_full_disk_is_reported_as_local_error(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
         bob.chunks.full = True
-        alice.perform([alice.give(bob, 1, 0, b"body")])
+        alice.perform([alice.give(bob, request=1, index=0, data=b"body")])
         assert await bob.core.until("chunk_unstored") == [(1, 0, "the disk is full")]
         assert bob.receiving.used == 0
 
@@ -332,7 +336,9 @@ async def test_full_disk_is_reported_as_local_error(nodes) -> None:
 async def test_unreadable_chunk_is_reported_and_the_next_is_sent(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        alice.perform([SendChunk(bob.peer_id, 1, b"r" * 32, 5, 10), alice.give(bob, 1, 6, b"body")])
+        alice.perform(
+            [SendChunk(bob.peer_id, 1, b"r" * 32, 5, 10), alice.give(bob, request=1, index=6, data=b"body")]
+        )
         assert await alice.core.until("chunk_unreadable") == [(1, 5)]
         await bob.core.until("chunk_stored")
 
@@ -340,9 +346,9 @@ async def test_unreadable_chunk_is_reported_and_the_next_is_sent(nodes) -> None:
 async def test_unrequested_body_is_discarded(nodes) -> None:
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await alice.link(bob)
-        grant = alice.give(bob, 1, 0, os.urandom(200_000))
+        grant = alice.give(bob, request=1, index=0, data=os.urandom(200_000))
         bob.core.wanted.clear()
-        alice.perform([grant, alice.give(bob, 2, 1, b"wanted")])
+        alice.perform([grant, alice.give(bob, request=2, index=1, data=b"wanted")])
         assert await bob.core.until("chunk_stored") == [(2, 1, 6)]
         assert bob.core.told("discarded") == [(1, 0)]
 
@@ -412,7 +418,9 @@ async def test_a_peer_that_reads_nothing_is_cut_off(nodes, monkeypatch) -> None:
         monkeypatch.setattr(bob.links.all()[0], "watch", lambda now: True)
         # Take all of bob's buffers, so that bob stops reading the incoming body.
         hoard = await bob.receiving.take(8 << 20)
-        alice.perform([alice.give(bob, 1, index, bytes(4 * MEGABYTE)) for index in range(8)])
+        alice.perform(
+            [alice.give(bob, request=1, index=index, data=bytes(4 * MEGABYTE)) for index in range(8)]
+        )
         assert await alice.core.until("link_broken") == [(1, Saying("does not read"))]
         bob.receiving.give(hoard)
 

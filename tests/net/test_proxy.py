@@ -77,7 +77,7 @@ async def test_a_link_and_its_second_connection_go_through_the_proxy(nodes, host
             assert link.way is not None and (link.way.route.name, link.way.failed) == ("proxy", {})
             bodies = {index: os.urandom(2 << 20) for index in range(40)}
             for index, body in bodies.items():
-                alice.perform([alice.give(bob, 1, index, body)])
+                alice.perform([alice.give(bob, request=1, index=index, data=body)])
             await bob.core.until("chunk_stored", len(bodies))
             assert bob.chunks.written == bodies
             assert set(proxy.asked) == {tuple(place)}

@@ -46,7 +46,9 @@ async def far_pair(nodes, monkeypatch) -> AsyncIterator[tuple[Node, Node]]:
 def give(sender: Node, receiver: Node, count: int) -> dict[int, bytes]:
     first = len(sender.chunks.chunks)
     bodies = {index: os.urandom(MEGABYTE - index) for index in range(first, first + count)}
-    sender.perform([sender.give(receiver, 1, index, body) for index, body in bodies.items()])
+    sender.perform(
+        [sender.give(receiver, request=1, index=index, data=body) for index, body in bodies.items()]
+    )
     return bodies
 
 
@@ -227,5 +229,5 @@ async def test_the_largest_chunks_on_a_local_link_do_not_wait_for_late_acknowled
         alice.links.all()[0].expect_bodies()
         await until_async(lambda: connections(alice))
         body = bytes(16 * MEGABYTE)
-        alice.perform([alice.give(bob, 1, index, body) for index in range(6)])
+        alice.perform([alice.give(bob, request=1, index=index, data=body) for index in range(6)])
         await bob.core.until("chunk_stored", 6)

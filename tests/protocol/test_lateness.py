@@ -9,7 +9,7 @@ from ringgossip.protocol.lateness import Lateness, Timeline
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
-from tests.helpers.cores import core
+from tests.helpers.cores import core, give_input
 
 
 class Pair:
@@ -24,7 +24,7 @@ class Pair:
         self.world.start(0, 1)
         self.world.run(15.0)
         self._sides = [Lateness(core(self.world, index).query.arrears) for index in (0, 1)]
-        self.play(1000, 1)
+        self.play(size=1000, versions=1)
         self.world.run(90.0)
         assert core(self.world, 1).query.inventory_versions()
 
@@ -42,22 +42,22 @@ class Pair:
 
 def test_both_sides_count_from_the_first_version_that_is_lacking() -> None:
     pair = Pair(want=("games",))
-    pair.play(20_000_000, 12)
+    pair.play(size=20_000_000, versions=12)
     assert pair.lags() == [115.0, 115.0]
 
 
 @pytest.mark.slow
 def test_node_that_is_always_a_version_behind_has_little_lag() -> None:
     pair = Pair(want=("games",))
-    pair.play(260_000, 30)
+    pair.play(size=260_000, versions=30)
     assert all(0 < lag < 45 for lag in pair.lags())
 
 
 def test_both_sides_count_a_new_file_that_a_full_disk_refuses() -> None:
     pair = Pair(want=("games",))
-    pair.world.nodes[1].give(3, 0, core(pair.world, 1).disk_changed, DiskUse(10**12, 10**6))
+    give_input(pair.world.nodes[1], core(pair.world, 1).disk_changed, DiskUse(10**12, 10**6))
     pair.world.run(5.0)
-    pair.play(1000, 12, "new.db")
+    pair.play(size=1000, versions=12, name="new.db")
     nodes = core(pair.world, 1).query.overview(pair.world.nodes[1].clock()).nodes
     assert [node.bytes_lacked for node in nodes if node.name == "other"] == [1000]
     assert pair.lags() == [115.0, 115.0]
@@ -65,7 +65,7 @@ def test_both_sides_count_a_new_file_that_a_full_disk_refuses() -> None:
 
 def test_both_sides_count_a_slow_first_copy() -> None:
     pair = Pair(want=("games",))
-    pair.play(20_000_000, 12, "new.db")
+    pair.play(size=20_000_000, versions=12, name="new.db")
     assert pair.lags() == [115.0, 115.0]
 
 
@@ -74,19 +74,19 @@ def test_author_counts_while_the_only_node_that_wants_its_games_is_away(want, la
     pair = Pair(want=want)
     pair.world.crash(1)
     pair.world.run(60.0)
-    pair.play(1000, 12)
+    pair.play(size=1000, versions=12)
     assert pair.lags()[0] == lag
 
 
 def test_backup_copy_is_never_late() -> None:
     pair = Pair(want=())
-    pair.play(20_000_000, 12)
+    pair.play(size=20_000_000, versions=12)
     assert core(pair.world, 1).query.missing_version_count() and pair.lags() == [0, 0]
 
 
 def test_version_that_was_lost_with_its_author_is_not_late() -> None:
     pair = Pair(want=("games",))
-    pair.play(20_000_000, 2)
+    pair.play(size=20_000_000, versions=2)
     pair.world.crash(0, machine=True)
     pair.world.run(600.0)
     assert pair.lags()[1] == 0

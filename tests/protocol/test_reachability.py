@@ -18,7 +18,7 @@ from ringgossip.simulation.world import World
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, KnockWanted
 from ringgossip.wire.seal import OVERHEAD_BYTES
-from tests.helpers.cores import core, quiet, world_of
+from tests.helpers.cores import core, give_input, quiet, world_of
 
 TOKEN = bytes(16)
 
@@ -27,7 +27,7 @@ def heard_by(world: World, index: int) -> list[Heard]:
     """Run a reachability check from peer `index` and return the results after ten seconds."""
     asking = core(world, index)
     for again in (False, *[True] * 9):
-        world.nodes[index].give(3, 0, asking.ask_reachability, again)
+        give_input(world.nodes[index], asking.ask_reachability, again)
         world.run(1.0)
     return asking.machines.reachability.heard
 

@@ -6,6 +6,7 @@ from ringgossip.protocol.peer import on_certificates
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import Extensions
+from tests.helpers.cores import give_input
 
 DAY = 86_400
 SPOT = 3
@@ -22,7 +23,7 @@ def formed() -> World:
 def extend(world: World, days: int, token: str = "token-simulated") -> bytes:
     node = world.nodes[0]
     order = world.authority.extend(node.clock.wall() + days * DAY, token).packed
-    node.give(0, 0, lambda now: node.core.extend(order, now)[1])
+    give_input(node, lambda now: node.core.extend(order, now)[1])
     return order
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.settings import LinkSettings, ProtocolSettings
-from ringgossip.simulation.kernel import OTHER
 from ringgossip.simulation.members import MembersWorld
 from ringgossip.simulation.net.links import ends_of
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.world import World
+from tests.helpers.cores import give_input
 
 
 @pytest.mark.parametrize("kind", [World, MembersWorld])
@@ -27,7 +27,7 @@ def test_needed_link_is_redialled_immediately_after_each_break(kind: type[World]
     for number in range(6):
         for end in ends_of(world.links, 0, 1):
             world.links.reset(end)
-        node.give(OTHER, 0, lambda now: finish_input(dialing.need(other.certificate.peer_id, now), now))
+        give_input(node, lambda now: finish_input(dialing.need(other.certificate.peer_id, now), now))
         world.run(0.9)
         assert dialing.peers() == [other.certificate.peer_id], f"not after break {number + 1}"
 

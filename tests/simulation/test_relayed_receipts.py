@@ -7,6 +7,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
+from tests.helpers.cores import give_input
 
 ALL = RuleSettings(want=tuple(KINDS))
 
@@ -73,7 +74,7 @@ def test_lost_copy_and_origin_restart_are_handled_through_the_relay() -> None:
     world.run(2)
     record, node = record_of(world, ticket), world.nodes[2]
     assert node.core is not None
-    node.give(4, 0, node.core.copy_lost, record, "damaged by the test")
+    give_input(node, node.core.copy_lost, record, "damaged by the test")
     gone = world.run_until(lambda: "closed-1" not in holders(world, 1, ticket), within=1, step=0.05)
     assert gone is not None
     # The copy is downloaded and reported again.

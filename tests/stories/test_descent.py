@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.content.record import EPOCH, ArtifactKey
 from ringgossip.protocol.core import Published, PublishRefused
-from ringgossip.simulation.kernel import VERB
+from tests.helpers.cores import give_input
 from tests.helpers.lifecycle_stories import play
 
 REUSE = """
@@ -53,7 +53,7 @@ def test_later_rule_spares_offloaded_files_until_they_are_ended(term):
     assert ending.held("b") == ["a/gone@2", "a/last@1", "a/reused@2", "a/reused@3"]
     author, key = ending.node("a"), ArtifactKey("models", "a", "reused")
     author.awaited[-1] = lambda answer: None
-    author.give(VERB, 0, lambda now: author.core.withdraw(-1, key, now, up_to=2))
+    give_input(author, author.core.withdraw, ticket=-1, key=key, up_to=2)
     ending.world.run(10.0)
     assert ending.listed("b") == ["a/gone@2", "a/last@1"]
 
@@ -63,7 +63,7 @@ def test_offloaded_file_ends_by_a_withdrawal_that_spares_the_newest():
     author, key = ending.node("a"), ArtifactKey("models", "a", "file")
     for up_to in (4, 2):
         author.awaited[-up_to] = answers.append
-        author.give(VERB, 0, lambda now, n=up_to: author.core.withdraw(-n, key, now, up_to=n))
+        give_input(author, author.core.withdraw, ticket=-up_to, key=key, up_to=up_to)
         ending.world.run(5.0)
         ending.user("b").gc(force=True)
         ending.world.run(5.0)

@@ -1,7 +1,5 @@
 """Machines that are given back: which copies a drain, `keep:`, `gc` and `offload` count."""
 
-from functools import partial
-
 import pytest
 
 from ringgossip.config.settings import Bandwidth
@@ -11,7 +9,7 @@ from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
-from tests.helpers.cores import ask, core, drain, holders, publish_with, quiet, world_of
+from tests.helpers.cores import ask, core, drain, give_input, holders, publish_with, quiet, world_of
 from tests.helpers.lifecycle_stories import Ending, play
 
 BUCKET = "bucket: {url: 'file:///bucket'}"
@@ -232,8 +230,8 @@ def test_drain_copies_requested_history_after_keep_evicted_the_newest():
 )
 def test_two_machines_drain_under_default_copies_if_the_other_wants_the_data(role, is_given, is_complete):
     world = world_of(PeerSpec("p", rules=RuleSettings(copies_given=is_given)), PeerSpec("t", role=role))
-    publish_with(world, 0, "games", "g.db", 20)
-    assert (not drain(world, 0, 8.0).below) == is_complete
+    publish_with(world, 0, "games", "g.db", games=20)
+    assert (not drain(world, 0, seconds=8.0).below) == is_complete
 
 
 def test_drain_fails_with_the_last_copy_of_an_ended_version_that_is_pinned():
@@ -250,7 +248,7 @@ def test_drain_fails_with_the_last_copy_of_an_ended_version_that_is_pinned():
 
 def stop(world, index):
     node, ticket = world.nodes[index], 77
-    node.give(3, 0, partial(core(world, index).drain, is_stop=True, is_brief=True), ticket, 8.0)
+    give_input(node, core(world, index).drain, ticket, seconds=8.0, is_stop=True, is_brief=True)
     assert world.run_until(lambda: ticket in node.answers, 9.0, 0.05) is not None
     world.crash(index)
     return [short.artifact for short in node.answers[ticket].below]
@@ -258,7 +256,7 @@ def stop(world, index):
 
 def test_players_that_stop_in_turn_pass_on_the_last_copy_and_the_last_names_it():
     world = world_of(*quiet(3, copies=1))
-    record = publish_with(world, 0, "games", "g.db", 20)
+    record = publish_with(world, 0, "games", "g.db", games=20)
     first, second = (1, 2) if "n1" in holders(world, *record.key) else (2, 1)
     assert [stop(world, index) for index in (0, first, second)] == [[], [], ["games/n0/g.db"]]
 

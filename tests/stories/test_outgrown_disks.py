@@ -15,7 +15,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import read_story
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.running import Runner
-from tests.helpers.cores import KB, core, long_world_of, told
+from tests.helpers.cores import KB, core, give_input, long_world_of, told
 from tests.helpers.release_cases import at_release, seed_cases
 
 pytestmark = pytest.mark.slow
@@ -170,8 +170,8 @@ def test_reloads_within_half_a_minute_bind_only_the_keepers(pause):
     world = cluster(*trainers(6))
     play(world, range(30))  # The first scan is overdue by now, as on any peer that has run without `keep:`.
     for node in world.nodes[1:]:
-        node.give(3, 0, node.core.change_rules, limited(newest=2))
-        node.give(3, 0, node.core.disk_changed, DiskUse(30 * JOB, 10 * JOB))
+        give_input(node, node.core.change_rules, limited(newest=2))
+        give_input(node, node.core.disk_changed, DiskUse(30 * JOB, 10 * JOB))
         world.run(pause)
     world.run(40.0)
     assert copies(world, range(28)) == {2}
@@ -183,7 +183,7 @@ def test_rule_frees_full_disks_whether_it_is_set_at_once_or_in_turn(pause):
     def run(seconds):
         for _ in range(seconds // 10):
             for node in world.nodes[1:]:
-                node.give(3, 0, node.core.disk_changed, DiskUse(node.disk.used, 40 * JOB - node.disk.used))
+                give_input(node, node.core.disk_changed, DiskUse(node.disk.used, 40 * JOB - node.disk.used))
             world.run(10.0)
 
     world = cluster(*trainers(5))
@@ -191,7 +191,7 @@ def test_rule_frees_full_disks_whether_it_is_set_at_once_or_in_turn(pause):
     run(10)
     assert all(node.core.query.facts().refuses for node in world.nodes[1:])
     for node in world.nodes[1:]:
-        node.give(3, 0, node.core.change_rules, limited(bytes=8 * JOB))
+        give_input(node, node.core.change_rules, limited(bytes=8 * JOB))
         run(pause)
     run(700 if pause else 60)  # The last two have pledged their copies to the first three.
     play(world, [30], rest=5.0)
@@ -209,7 +209,7 @@ def test_random_limits_disks_and_restarts_lose_no_copy_and_come_to_rest(seed):
         return rng.choice([{"newest": 1}, {"newest": 3}, {"bytes": 2 * JOB}, {"seconds": 40}])
 
     def report_disk(node, used):
-        node.give(3, 0, node.core.disk_changed, DiskUse(used * JOB, (100 - used) * JOB))
+        give_input(node, node.core.disk_changed, DiskUse(used * JOB, (100 - used) * JOB))
 
     world = cluster(*trainers(3, **any_limit()), *trainers(2, "rented", rng.random() < 0.5, **any_limit()))
     play(world, range(12), rest=2.0)
@@ -220,7 +220,7 @@ def test_random_limits_disks_and_restarts_lose_no_copy_and_come_to_rest(seed):
         elif (draw := rng.random()) < 0.3:
             world.crash(node.index)
         elif draw < 0.6:
-            node.give(3, 0, node.core.change_rules, limited(**any_limit()))
+            give_input(node, node.core.change_rules, limited(**any_limit()))
         else:
             report_disk(node, rng.choice([10, 65, 90]))
         world.run(rng.choice([0.1, 5.0, 60.0]))

@@ -12,12 +12,12 @@ from ringgossip.protocol.core import AcceptBody, SendChunk, Tell
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World, read_story
-from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.story import Publish, Story
 from ringgossip.simulation.stories.workload import Requests, schedule
+from tests.helpers.cores import give_input
 from tests.helpers.release_cases import seed_cases
 
 pytestmark = pytest.mark.slow
@@ -143,7 +143,7 @@ def test_critical_request_gets_twice_the_share_of_normal() -> None:
     core = world.nodes[1].core
     assert core is not None
     urgent = SyncRequest(data_type="games", targets=("reader-0",), priority="critical")
-    world.nodes[1].give(VERB, 1, core.sync, 1, urgent)
+    give_input(world.nodes[1], core.sync, ticket=1, asked=urgent)
     world.run(6.0)  # until earlier requests have been served
     given = Given(world)
     world.run(20.0)

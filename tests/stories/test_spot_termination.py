@@ -55,7 +55,7 @@ def test_with_notice_a_burst_of_publications_is_not_lost(seed: int) -> None:
     world = cluster(seed)
     made = publish_every(world, 0.05, until=world.now + 0.5)
     assert len(lost(world, made)) > 2, "else the notice would change nothing"
-    report = drain(world, 0, 25.0)
+    report = drain(world, 0, seconds=25.0)
     world.crash(0, machine=True)
     world.run(30.0)
     assert lost(world, made) == []
@@ -72,7 +72,7 @@ def test_short_drain_saves_the_most_valuable_and_lists_the_rest() -> None:
         quality = {"quality": (number + 1) / 10}
         world.publish(0, "models", f"{number}", size=4000 * KB, chunk_size=2**20, metadata=quality)
     world.run(1.0)
-    report = drain(world, 0, 8.0)
+    report = drain(world, 0, seconds=8.0)
     assert report.duration == pytest.approx(8.0, abs=0.1)
     kept = [number for number in range(8) if holders(world, "models", "vast-1", f"{number}") - {"vast-1"}]
     # 8 s allow 16 MB, part of which goes to uploads that had already started.

@@ -14,7 +14,7 @@ from ringgossip.protocol.replicas.removal.causes import Unmet
 from ringgossip.protocol.requests.answers import RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
-from tests.helpers.cores import core, drain, holders, long_world_of, publish_with, request, told
+from tests.helpers.cores import core, drain, give_input, holders, long_world_of, publish_with, request, told
 
 NAME = "best.pth"
 FLAT = DeliverRule(kind="models", folder=Path("/models"))
@@ -176,7 +176,7 @@ def test_full_disks_do_not_rely_on_each_other():
     first, *_ = [publish_with(world, author, "models", NAME) for author in range(3)]
     for step in range(20):
         for node in world.nodes:
-            node.give(3, 0, node.core.disk_changed, DiskUse(10**12, 10**6))
+            give_input(node, node.core.disk_changed, DiskUse(10**12, 10**6))
             world.run(0.7 * (step > 0))
     assert len(replicas(world, first)) == 2
 
@@ -194,7 +194,7 @@ def test_push_of_a_version_that_is_outranked_at_once_does_not_fail():
 def test_outranked_trainer_of_a_small_cluster_can_drain():
     world = trainers(3, copies=3)
     turns(world, 0, 1, 2)
-    assert not drain(world, 0, 20.0).below
+    assert not drain(world, 0, seconds=20.0).below
 
 
 def test_same_promotion_by_two_trainers_keeps_the_model_that_it_replaced():

@@ -26,11 +26,10 @@ from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import BucketJobs
 from ringgossip.simulation.faults.builtin import BucketOutage
-from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import EPOCH, World
 from ringgossip.wire.messages import BucketNews
-from tests.helpers.cores import act, core, drain, holders, request, told
+from tests.helpers.cores import act, core, drain, give_input, holders, request, told
 from tests.helpers.facts import says
 from tests.helpers.lifecycle_stories import play
 from tests.protocol.bucket.bucket_worlds import KEYS, MB, bucket_of, spec, started, uploads
@@ -72,7 +71,7 @@ def test_database_is_uploaded_once_per_interval_and_at_once_for_a_drain() -> Non
     for _ in range(30):
         record = publish(world, 0, "games", "games.db", changed=0.1)
     assert len(uploads(world)) == 3, "in 150 s"
-    report = drain(world, 0, 5.0)
+    report = drain(world, 0, seconds=5.0)
     assert (report.below, uploads(world)[-1][2]) == ((), record.sequence)
 
 
@@ -89,7 +88,7 @@ def test_patches_and_a_drain_do_not_wait_for_a_new_base(monkeypatch: pytest.Monk
     monkeypatch.setattr(BucketJobs, "_upload", lambda *given: upload(*given) and Uploaded(False, "", True))
     for _ in range(3):
         record = publish(world, 0, "games", "games.db", changed=0.1)
-    assert drain(world, 0, 5.0).below == () and bucket_of(world).has(record) and bases == [1]
+    assert drain(world, 0, seconds=5.0).below == () and bucket_of(world).has(record) and bases == [1]
 
 
 @pytest.mark.parametrize("is_first_upload", [True, False])
@@ -154,7 +153,7 @@ def test_writer_uploads_a_deleted_source_before_it_releases_its_copy() -> None:
     for _ in range(2):
         record = publish(world, 0, "games", "games.db", changed=0.1)
     for is_held in (True, False):
-        world.nodes[0].give(3, 0, core(world, 0).source_deleted, record)
+        give_input(world.nodes[0], core(world, 0).source_deleted, record)
         world.run(5.0)
         assert bucket_of(world).has(record) and core(world, 0).query.holds(record) == is_held
 
@@ -164,7 +163,7 @@ def test_drain_waits_for_the_version_after_a_running_upload() -> None:
     bucket_of(world).bytes_per_second = 100_000
     for _ in range(2):
         record = publish(world, 0, "games", "games.db", wait=1.0, changed=0.1)
-    assert drain(world, 0, 30.0).below == () and bucket_of(world).has(record)
+    assert drain(world, 0, seconds=30.0).below == () and bucket_of(world).has(record)
 
 
 @pytest.mark.parametrize("write", [True, False])
@@ -174,22 +173,22 @@ def test_drain_does_not_rely_on_a_record_without_its_file(write: bool) -> None:
     give_back(world, 0)
     world.run(60.0)
     del bucket_of(world).objects[layout.file_key(lost)]
-    below = [short.artifact for short in drain(world, 1, 10.0).below]
+    below = [short.artifact for short in drain(world, 1, seconds=10.0).below]
     assert (below, bucket_of(world).has(lost)) == ([] if write else [lost.key.text], write)
 
 
 def test_drain_does_not_rely_on_a_bucket_that_has_gone_unnoticed() -> None:
     world = started(spec("alice", KEYS, copies=2))
     record = publish(world, 0, "models", "net.pt")
-    assert drain(world, 0, 5.0).below == ()
+    assert drain(world, 0, seconds=5.0).below == ()
     bucket_of(world).outage = "the folder does not exist"
-    assert [short.artifact for short in drain(world, 0, 5.0).below] == [record.key.text]
+    assert [short.artifact for short in drain(world, 0, seconds=5.0).below] == [record.key.text]
 
 
 def test_token_node_cannot_vouch_for_a_drain_or_an_offload() -> None:
     world = started(spec("home", copies=3), spec("rented", KEYS, want=(), joined=True))
     record = publish(world, 0, "models", "net.pt")
-    assert "(bucket)" in receipt(world, 0, record) and drain(world, 0, 5.0).below
+    assert "(bucket)" in receipt(world, 0, record) and drain(world, 0, seconds=5.0).below
     act(world, 0, lambda m, now: m.bucket.verify(record, now))
     world.run(5.0)
     machines = core(world, 0).machines
@@ -211,7 +210,7 @@ def test_last_node_without_keys_drains_through_a_writer() -> None:
     for _ in range(2):
         record = publish(world, 1, "games", "games.db", changed=0.1)
     assert not bucket_of(world).has(record)
-    assert drain(world, 1, 8.0).below == () and bucket_of(world).has(record)
+    assert drain(world, 1, seconds=8.0).below == () and bucket_of(world).has(record)
 
 
 @pytest.mark.slow
@@ -403,7 +402,7 @@ def test_earlier_epoch_that_the_bucket_lacks_is_uploaded_for_a_drain(keys: Bucke
     assert bucket_of(world).has(new)
     world.nodes[1].bucket_jobs.outage = ""
     world.run(300.0)
-    assert drain(world, 1, 60.0).below == () and bucket_of(world).has(old)
+    assert drain(world, 1, seconds=60.0).below == () and bucket_of(world).has(old)
 
 
 def test_drain_audits_an_earlier_epoch() -> None:
@@ -411,7 +410,7 @@ def test_drain_audits_an_earlier_epoch() -> None:
     old, _ = publish(world, 0, "games", "games.db"), begun_again(world, 0)
     give_back(world, 0)
     del bucket_of(world).objects[layout.file_key(old)]
-    assert drain(world, 1, 60.0).below == () and bucket_of(world).has(old)
+    assert drain(world, 1, seconds=60.0).below == () and bucket_of(world).has(old)
 
 
 def test_node_without_keys_lists_and_gets_an_older_version() -> None:
@@ -493,14 +492,14 @@ def test_expired_token_publishes_nothing_until_it_is_extended() -> None:
     ticket = world.publish(1, "games", "games.db")
     world.run(5.0)
     assert world.publications[ticket].record is None and not uploads(world)
-    world.nodes[1].give(3, 0, core(world, 1).extension_found, world.authority.extend(EPOCH + 10**6).packed)
+    give_input(world.nodes[1], core(world, 1).extension_found, world.authority.extend(EPOCH + 10**6).packed)
     assert publish(world, 1, "games", "games.db").sequence == 1
 
 
 def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported() -> None:
     world = started(spec("a", KEYS), spec("new", KEYS), first=1, seeds=())
     order = world.authority.extend(EPOCH + 10**6).packed
-    world.nodes[0].give(3, 0, core(world, 0).extension_found, order)
+    give_input(world.nodes[0], core(world, 0).extension_found, order)
     world.run(1.0)
     give_back(world, 0)
     bucket_of(world).put(f"orders/{0:032}", [b"junk"], 4)
@@ -745,10 +744,10 @@ def test_drain_retries_a_failing_bucket_at_once(restarts: bool) -> None:
         world.crash(0, machine=False)
         world.start(0)
     world.run(1000.0)
-    report = drain(world, 0, 8.0)
+    report = drain(world, 0, seconds=8.0)
     assert report.below and report.duration < 8.0
     bucket_of(world).is_unmounted = False
-    assert drain(world, 0, 8.0).below == () and bucket_of(world).has(record)
+    assert drain(world, 0, seconds=8.0).below == () and bucket_of(world).has(record)
 
 
 @pytest.mark.parametrize("before", [0.0, 1000.0])
@@ -768,7 +767,7 @@ def test_drain_waits_for_the_end_of_an_outage(before: float, since_restart: floa
         world.crash(0, machine=False)
         world.start(0)
         world.run(since_restart)
-    assert drain(world, 0, 110.0).below == () and bucket.has(record)
+    assert drain(world, 0, seconds=110.0).below == () and bucket.has(record)
 
 
 def test_history_that_is_longer_than_a_page_is_pruned(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -833,7 +832,7 @@ def test_older_best_checkpoint_of_a_mirror_replaces_nothing_in_the_bucket() -> N
     best, rotated = save(1), save(2)
     bucket.bytes_per_second = MB / 200
     newest = save(3)
-    node.give(VERB, 0, node.core.expire, rotated, Life(expired=True, series=series))
+    give_input(node, node.core.expire, rotated, Life(expired=True, series=series))
     world.run(100.0)
     assert not bucket.has(newest) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)
@@ -850,7 +849,7 @@ def test_pointer_reaches_the_bucket_after_its_target(author: int) -> None:
     pointer = publish(world, author, "models", "latest", wait=30.0, size=4, metadata=target.metadata)
     assert not bucket.has(model) and not bucket.has(pointer)
     give_back(world, 1)
-    assert drain(world, 0, 200.0).below == ()
+    assert drain(world, 0, seconds=200.0).below == ()
     assert [name for _, name, _ in uploads(world)] == ["1.pt", "latest"]
 
 
@@ -909,7 +908,7 @@ def test_only_prune_deletes(prune: bool, left: int) -> None:
 def test_database_that_is_published_during_a_drain_is_uploaded_at_once() -> None:
     world = started(spec("alice", KEYS, copies=2))
     publish(world, 0, "games", "games.db")
-    world.nodes[0].give(3, 0, partial(core(world, 0).drain, awaits_more=True), 1000, 30.0)
+    give_input(world.nodes[0], core(world, 0).drain, ticket=1000, seconds=30.0, awaits_more=True)
     assert bucket_of(world).has(publish(world, 0, "games", "games.db", changed=0.1))
 
 

@@ -11,7 +11,7 @@ from ringgossip.content.record import Life, Record
 from ringgossip.content.saves import SavedFile, pack_save, pack_successors
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.core import Draft
-from ringgossip.simulation.kernel import VERB
+from tests.helpers.cores import give_input
 from tests.protocol.bucket.bucket_worlds import KEYS, MB, bucket_of, spec, started
 
 FULL, THIN = parts_of({"weights": True, "optimizer": True}), parts_of({"weights": True})
@@ -43,7 +43,7 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
     assert bucket.has(save(1, THIN))
     bucket.bytes_per_second = MB / 200
     rest = save(2, FULL)
-    node.give(VERB, 0, node.core.expire, old, end._replace(expired=True, series=old.series))
+    give_input(node, node.core.expire, old, end._replace(expired=True, series=old.series))
     world.run(100.0)
     assert not bucket.has(rest) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)
@@ -79,25 +79,25 @@ def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, i
         node = world.nodes[author]
         end = Life(expired=True, series=record.series)
         end = end._replace(partners=pack_successors(record.name, [SavedFile.of(successor)] * is_stated))
-        node.give(VERB, 0, node.core.expire, record, end)
+        give_input(node, node.core.expire, record, end)
         world.run(20.0)
 
-    old_fast, old_slow = save(0, fast, 1), save(slow_author, slow, 1)
-    second = save(0, fast, 2)
+    old_fast, old_slow = save(author=0, pattern=fast, step=1), save(author=slow_author, pattern=slow, step=1)
+    second = save(author=0, pattern=fast, step=2)
     bucket.bytes_per_second = MB / 200
-    skipped = save(slow_author, slow, 2)
+    skipped = save(author=slow_author, pattern=slow, step=2)
     expire(0, old_fast, second)
     expire(slow_author, old_slow, skipped)
     if slow_author:
-        save(0, fast, 3)  # Otherwise the second step of a job would not end.
-    expire(slow_author, skipped, save(slow_author, slow, 3))
+        save(author=0, pattern=fast, step=3)  # Otherwise the second step of a job would not end.
+    expire(slow_author, skipped, save(author=slow_author, pattern=slow, step=3))
 
     def has_ended(record: Record) -> bool:
         return any(record.key.hash.hex() in key and key.endswith(".withdrawn") for key in bucket.objects)
 
     assert (has_ended(old_fast), has_ended(old_slow)) == (not is_one_save, False)
     if not slow_author:
-        save(0, fast, 3)
+        save(author=0, pattern=fast, step=3)
     world.run(800.0)
     assert has_ended(old_fast) and has_ended(old_slow)
 
@@ -119,7 +119,7 @@ def test_end_waits_for_a_successor_of_another_author():
     bucket.bytes_per_second = MB / 200
     new = save(0, "step2/state_0.pt")
     end = Life(expired=True, series=old.series, partners=pack_successors(old.name, [SavedFile.of(new)]))
-    world.nodes[1].give(VERB, 0, world.nodes[1].core.expire, old, end)
+    give_input(world.nodes[1], world.nodes[1].core.expire, old, end)
     world.run(100.0)
     assert not bucket.has(new) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)
@@ -170,7 +170,7 @@ class SlowLine:
         node = self.world.nodes[0]
         for file in files:
             end = Life(expired=True, series=file.series, partners=pack_successors(file.name, self._last))
-            node.give(VERB, 0, node.core.expire, file, end if is_rotated else Life(expired=True))
+            give_input(node, node.core.expire, file, end if is_rotated else Life(expired=True))
 
     def restores(self, files: list[Record]) -> bool:
         ends = "".join(key for key in self.bucket.objects if key.endswith(".withdrawn"))

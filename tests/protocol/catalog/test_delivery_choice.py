@@ -16,7 +16,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.delivery.ledger import Entry
-from tests.helpers.cores import KB, core, long_world_of
+from tests.helpers.cores import KB, core, give_input, long_world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)
 SLOT = Slot("models", "", "best")
@@ -149,7 +149,7 @@ def test_expiry_removes_a_file_unless_it_is_pinned_here() -> None:
     publish(world, 0)
     entry, key = delivered(chosen(world)), ArtifactKey("models", "n0", "best")
     for pinned, outcome in ((True, Otherwise.LEAVE), (False, Otherwise.REMOVE)):
-        world.nodes[READER].give(3, 0, core(world, READER).pin, 0, key, pinned)
+        give_input(world.nodes[READER], core(world, READER).pin, ticket=0, key=key, pinned=pinned)
         world.run(200.0)
         assert chosen(world, entry) is outcome
 
@@ -241,6 +241,10 @@ def test_target_must_be_in_the_pointers_folder_or_else_in_each_that_gets_it() ->
 
     world = cluster()
     is_there = partial(core(world, READER).query.is_target_there, target=point(world, "best", 100 * KB))
-    other, full, empty = folder(False, False), folder(True, True), folder(True, False)
+    other, full, empty = (
+        folder(gets=False, has=False),
+        folder(gets=True, has=True),
+        folder(gets=True, has=False),
+    )
     assert is_there(other, [other]) and is_there(other, [other, full]) and is_there(full, [full, empty])
     assert not is_there(other, [other, full, empty]) and not is_there(empty, [full, empty])

@@ -11,7 +11,7 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import core, drain, holders, long_world_of, publish_with, request
+from tests.helpers.cores import core, drain, give_input, holders, long_world_of, publish_with, request
 
 KEY = ArtifactKey("games", "n0", "g.db")
 TAKES = RuleSettings(want=("games",), copies=1)
@@ -51,7 +51,7 @@ def test_new_data_folder_starts_an_epoch_also_after_it_has_amended_the_old_versi
     world.wipe(0)
     world.restart(0)
     world.run(20.0)
-    world.nodes[0].give(3, 0, core(world, 0).pin, 0, KEY, True)
+    give_input(world.nodes[0], core(world, 0).pin, ticket=0, key=KEY, pinned=True)
     world.run(5.0)
     assert EPOCH in batch(world, 200).metadata
     assert first.root in {record.root for record in core(world, 1).machines.versions.predecessors()}
@@ -107,7 +107,7 @@ def test_drain_covers_a_predecessor_that_only_this_node_has(has_receiver):
     world.restart(2)
     world.run(90.0)
     assert held_by(world, first) == {"n1"}
-    below = [short.artifact for short in drain(world, 1, 30.0).below]
+    below = [short.artifact for short in drain(world, 1, seconds=30.0).below]
     assert ("n2" in held_by(world, first)) == has_receiver == (f"{KEY.text}@1" not in below)
 
 
@@ -119,7 +119,7 @@ def test_short_drain_moves_many_epochs_and_counts_them():
     assert len(core(world, 0).query.under_replicated(world.now)) >= 11
     world.restart(1)
     world.run(1.0)
-    report = drain(world, 0, 5.0)
+    report = drain(world, 0, seconds=5.0)
     assert not report.below and report.copied >= 10 and len(core(world, 1).query.inventory_versions()) == 12
 
 

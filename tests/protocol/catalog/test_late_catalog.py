@@ -7,7 +7,7 @@ from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.core import Draft
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, long_world_of, publish_with, told
+from tests.helpers.cores import KB, core, give_input, long_world_of, publish_with, told
 
 TAKES = RuleSettings(want=("models",), copies=1)
 
@@ -83,7 +83,7 @@ def test_unchanged_file_of_a_replaced_author_ends_again(end, since):
     files = contents()
     publish(files, is_scan=False)
     for key in keys if end == "withdrawn" else ():
-        world.nodes[0].give(3, 0, core(world, 0).withdraw, 0, key)
+        give_input(world.nodes[0], core(world, 0).withdraw, ticket=0, key=key)
     world.run(330.0 if end == "expired" else 4.0)
     world.crash(0), world.crash(1)
     world.wipe(0)
@@ -93,7 +93,7 @@ def test_unchanged_file_of_a_replaced_author_ends_again(end, since):
     if since in ("changed", "published"):
         publish(contents() if since == "changed" else files, is_scan=False)
     for key in keys if since == "pinned" else ():
-        world.nodes[0].give(3, 0, core(world, 0).pin, 0, key, True)
+        give_input(world.nodes[0], core(world, 0).pin, ticket=0, key=key, pinned=True)
     world.run(4.0)
     world.restart(1)
     world.run(90.0)

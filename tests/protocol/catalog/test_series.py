@@ -12,7 +12,7 @@ from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, publish_with, request, world_of
+from tests.helpers.cores import KB, core, give_input, publish_with, request, world_of
 
 TAKES = RuleSettings(want=("models",), copies=1)
 OLD, NEW, READER = 0, 1, 2
@@ -30,7 +30,7 @@ def cluster(old, new, **successor):
     )
 
 
-def save(world, index, *steps, **life):
+def save(world, index, *, steps, **life):
     for step in steps:
         modified = int(world.nodes[index].clock.wall() * 1e9)
         publish_with(world, index, "models", f"c{step}", life=Life(modified_ns=modified, **life))
@@ -44,19 +44,19 @@ def held(world, index=READER):
     return sorted(f"{one.origin}/{one.name}" for one in core(world, index).query.inventory_versions())
 
 
-def taken_over(old, new, *steps, **successor):
+def taken_over(old, new, *, steps, **successor):
     world = cluster(old, new, **successor)
-    save(world, OLD, 1, 2)
+    save(world, OLD, steps=[1, 2])
     world.crash(OLD, machine=True)
-    save(world, NEW, *steps)
+    save(world, NEW, steps=steps)
     world.run(10.0)
     return world
 
 
 def test_successor_expires_the_checkpoints_of_a_dead_trainer_one_by_one():
-    world = taken_over(rule(), rule(), 3)
+    world = taken_over(rule(), rule(), steps=[3])
     assert held(world) == listed(world) == ["new/c3", "old/c2"]
-    save(world, NEW, 4, 5, 6)
+    save(world, NEW, steps=[4, 5, 6])
     world.crash(READER)
     world.restart(READER)
     world.run(20.0)
@@ -72,24 +72,26 @@ def test_successor_expires_the_checkpoints_of_a_dead_trainer_one_by_one():
     ],
 )
 def test_cutoff_needs_consent_and_the_right_to_the_name(old, new, successor):
-    assert held(taken_over(old, new, 3, 4, **successor)) == ["new/c3", "new/c4", "old/c1", "old/c2"]
+    assert held(taken_over(old, new, steps=[3, 4], **successor)) == ["new/c3", "new/c4", "old/c1", "old/c2"]
 
 
 def test_largest_count_applies_until_its_names_have_expired():
-    world = taken_over(rule(3), rule(1), 3, 4)
+    world = taken_over(rule(3), rule(1), steps=[3, 4])
     assert listed(world) == ["new/c3", "new/c4", "old/c2"]
-    save(world, NEW, 5)
+    save(world, NEW, steps=[5])
     world.run(10.0)
     assert listed(world) == ["new/c5"]
 
 
 def test_leftovers_raise_no_cutoff_and_pins_are_exempt():
     world = cluster(rule(), rule())
-    save(world, OLD, 1, 2)
-    world.nodes[OLD].give(3, 0, core(world, OLD).pin, 0, ArtifactKey("models", "old", "c1"), True)
-    save(world, NEW, 3, 4, preexisting=True)
+    save(world, OLD, steps=[1, 2])
+    give_input(
+        world.nodes[OLD], core(world, OLD).pin, ticket=0, key=ArtifactKey("models", "old", "c1"), pinned=True
+    )
+    save(world, NEW, steps=[3, 4], preexisting=True)
     assert len(listed(world)) == 4
-    save(world, NEW, 5, 6)
+    save(world, NEW, steps=[5, 6])
     assert listed(world) == ["new/c5", "new/c6", "old/c1"]
 
 
@@ -97,8 +99,8 @@ def test_successor_whose_clock_is_behind_loses_no_new_checkpoint():
     world = cluster(rule(), rule())
     world.nodes[NEW].clock.wall_offset -= 500
     world.run(31.0)
-    save(world, OLD, 1, 2)
-    save(world, NEW, 3, 4)
+    save(world, OLD, steps=[1, 2])
+    save(world, NEW, steps=[3, 4])
     assert listed(world) == ["new/c3", "new/c4"]
 
 
@@ -117,7 +119,7 @@ def test_copied_run_is_ordered_by_its_numbers_also_across_a_restart(authors):
         world.restart(OLD)
         world.run(15.0)
     assert listed(world) == ["old/c10", "old/c11"]
-    save(world, OLD, 1)
+    save(world, OLD, steps=[1])
     assert listed(world) == ["old/c1", "old/c11"], "a run that begins again is newer"
 
 
@@ -137,10 +139,10 @@ def test_only_a_rewritten_folder_gets_a_new_position(step, is_rewritten):
 
 def test_checkpoint_after_the_clock_was_set_back_is_the_newest():
     world = cluster(rule(1, "own"), TAKES)
-    save(world, OLD, 1)
+    save(world, OLD, steps=[1])
     world.nodes[OLD].clock.wall_offset -= 500
     world.run(31.0)
-    save(world, OLD, 2)
+    save(world, OLD, steps=[2])
     assert listed(world) == ["old/c2"]
 
 
@@ -151,9 +153,9 @@ def test_target_stays_until_its_pointer_moves(trainer):
         publish_with(world, index, "models", "best", metadata=target.metadata)
 
     world = cluster(rule(1), rule(1))
-    save(world, OLD, 1)
+    save(world, OLD, steps=[1])
     point(OLD, "c1")
-    save(world, trainer, 2, 3)
+    save(world, trainer, steps=[2, 3])
     assert "old/c1" in listed(world)
     point(NEW, "c3")
     assert [name[4:] for name in listed(world) if "best" not in name] == ["c3"]
@@ -162,21 +164,21 @@ def test_target_stays_until_its_pointer_moves(trainer):
 @pytest.mark.parametrize("trainer", [OLD, NEW])
 def test_files_of_one_checkpoint_count_and_end_together(trainer):
     world = cluster(rule(1), rule(1))
-    save(world, OLD, "1/a", "1/b")
-    save(world, trainer, "2/a")
+    save(world, OLD, steps=["1/a", "1/b"])
+    save(world, trainer, steps=["2/a"])
     assert sorted(name[4:] for name in listed(world)) == ["c1/a", "c1/b", "c2/a"]
-    save(world, trainer, "2/b")
+    save(world, trainer, steps=["2/b"])
     assert [name[4:] for name in listed(world)] == ["c2/a", "c2/b"]
 
 
 def test_rule_without_a_pattern_groups_only_the_usual_checkpoint_folders():
     world = cluster(replace(TAKES, retention=(RetentionRule(kind="models", newest=2),)), TAKES)
-    save(world, OLD, "1/a", "1/b", "1/checkpoint-5/a", "1/checkpoint-5/b")
+    save(world, OLD, steps=["1/a", "1/b", "1/checkpoint-5/a", "1/checkpoint-5/b"])
     assert listed(world) == ["old/c1/b", "old/c1/checkpoint-5/a", "old/c1/checkpoint-5/b"]
 
 
 def test_retiring_the_signer_cancels_its_cutoff():
-    world = taken_over(rule(), rule(), 3, 4)
+    world = taken_over(rule(), rule(), steps=[3, 4])
     world.retire("new", READER)
     world.run(5.0)
     assert listed(world) == ["old/c1", "old/c2"]
@@ -190,15 +192,15 @@ def test_authors_all_that_could_not_act_is_refused(fields):
 
 def test_expiry_by_count_uncovers_no_earlier_author_and_hides_no_later_one():
     world = cluster(rule(1, "own"), rule(1, "own"))
-    save(world, OLD, 2)
-    save(world, NEW, 2, 3)
+    save(world, OLD, steps=[2])
+    save(world, NEW, steps=[2, 3])
     with pytest.raises(TimedOut, match="expired"):
         request(world, READER, WaitRequest("models", "c2", timeout=2.0))
     assert request(world, READER, WaitRequest("models", "c2", "old")).record.origin == "old"
     catalog = core(world, READER).machines.catalog
     assert catalog.newer_author(catalog.get(ArtifactKey("models", "old", "c2"))) == "new"
-    save(world, OLD, 3)
-    save(world, NEW, 4)
+    save(world, OLD, steps=[3])
+    save(world, NEW, steps=[4])
     assert request(world, READER, WaitRequest("models", "c3")).record.origin == "old"
 
 
@@ -235,7 +237,7 @@ def test_renamed_file_can_be_rolled_back_before_its_next_version():
     world, key = cluster(TAKES, TAKES), ArtifactKey("models", "old", "best")
     good = publish_with(world, OLD, "models", "best", life=Life(versions=3))
     publish_with(world, OLD, "models", "best", life=Life(versions=3))
-    world.nodes[OLD].give(3, 0, lambda now: core(world, OLD).withdraw(0, key, now, renamed=True))
+    give_input(world.nodes[OLD], core(world, OLD).withdraw, ticket=0, key=key, renamed=True)
     world.run(5.0)
     assert all(row.obstacle for row in request(world, READER, GcRequest()))
     request(world, READER, RollbackRequest("models", "best", good.sequence))
@@ -245,7 +247,7 @@ def test_renamed_file_can_be_rolled_back_before_its_next_version():
 def test_rollback_of_a_pointer_whose_target_has_expired_is_refused():
     world = cluster(rule(1), TAKES)
     for step in (1, 2):
-        save(world, OLD, step)
+        save(world, OLD, steps=[step])
         root = core(world, OLD).query.latest("models", f"c{step}").root
         named = Target.of("models", f"c{step}", root.hex())
         publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
@@ -256,7 +258,7 @@ def test_rollback_of_a_pointer_whose_target_has_expired_is_refused():
 def test_rollback_of_a_pointer_needs_the_content_that_it_named():
     world = cluster(TAKES, TAKES)
     for _ in range(2):
-        save(world, OLD, 1, versions=3)
+        save(world, OLD, steps=[1], versions=3)
         named = Target.of("models", "c1", core(world, OLD).query.latest("models", "c1").root.hex())
         publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
     with pytest.raises(OperationFailed, match="points to c1"):
@@ -267,7 +269,7 @@ def test_rollback_of_a_pointer_needs_the_content_that_it_named():
 
 def test_expiry_of_the_version_that_it_replaced_does_not_make_a_file_a_leftover():
     world = cluster(rule(1, "own"), TAKES)
-    save(world, OLD, 1)
-    save(world, NEW, 1, preexisting=True)
-    save(world, OLD, 2)
+    save(world, OLD, steps=[1])
+    save(world, NEW, steps=[1], preexisting=True)
+    save(world, OLD, steps=[2])
     assert request(world, READER, WaitRequest("models", "c1", timeout=5.0)).record.origin == "new"

@@ -7,7 +7,7 @@ from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, world_of
+from tests.helpers.cores import KB, core, give_input, world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)
 
@@ -46,7 +46,7 @@ def test_pin_and_withdrawal_reach_the_bundle():
     world, key = cluster(), ArtifactKey("models", "n0", "best.pth")
     publish(world, key.name)
     catalog, bundle = core(world, 2).machines.catalog, key._replace(name="best.pth.sidecars")
-    world.nodes[0].give(3, 0, core(world, 0).pin, 0, key, True)
+    give_input(world.nodes[0], core(world, 0).pin, ticket=0, key=key, pinned=True)
     world.run(3.0)
     assert catalog.get(bundle).life.pinned
     world.withdraw(0, "models", key.name)

@@ -17,7 +17,7 @@ from ringgossip.protocol.core import Draft
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, holders, long_world_of, sync, told, wanting_of
+from tests.helpers.cores import KB, core, give_input, holders, long_world_of, sync, told, wanting_of
 
 KEY = ArtifactKey("models", "n0", "best.pth")
 
@@ -89,10 +89,10 @@ def test_republishing_same_bytes_after_withdrawal_gets_new_sequence() -> None:
     record = core(world, 0).machines.catalog.get(KEY)
     assert record is not None
     same = (KEY.kind, KEY.name, record.size, record.chunk_size, record.root, record.metadata)
-    world.nodes[0].give(3, 0, core(world, 0).publish, Draft(98, *same, revive=False))
+    give_input(world.nodes[0], core(world, 0).publish, Draft(98, *same, revive=False))
     world.run(2.0)
     assert listed(world, 0) == [], "a shared folder that has it as ever does not take it back"
-    world.nodes[0].give(3, 0, core(world, 0).publish, Draft(99, *same))
+    give_input(world.nodes[0], core(world, 0).publish, Draft(99, *same))
     world.run(2.0)
     assert listed(world, 2) == [KEY.text]
     assert holders(world, *KEY, sequence=3) == {"n0", "n1", "n2"}

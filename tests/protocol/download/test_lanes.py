@@ -5,7 +5,7 @@ import pytest
 from ringgossip.events import ArtifactCompleted, DataSyncCompleted, DataSyncFailed, TransferStalled
 from ringgossip.protocol.policy.download_order import Lane, lane_of
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, holders, told, world_of
+from tests.helpers.cores import KB, core, give_input, holders, told, world_of
 
 pytestmark = pytest.mark.slow
 
@@ -96,7 +96,7 @@ def test_stop_hands_over_the_last_game_before_an_unsent_database() -> None:
     world.publish(PLAYER, "games", "yesterday.db", size=100 * MB)
     world.run(10.0)
     player = core(world, PLAYER)
-    world.nodes[PLAYER].give(3, 0, lambda now: player.drain(1, 8.0, now, is_stop=True, is_brief=True))
+    give_input(world.nodes[PLAYER], player.drain, ticket=1, seconds=8.0, is_stop=True, is_brief=True)
     world.run(0.5)
     play(world)
     assert arrives(world, "games", "live.db", 2, within=3.0)

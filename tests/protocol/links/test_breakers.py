@@ -51,9 +51,9 @@ def state(machine: Breakers, now: float, route: str = BY_DIALLING) -> str:
 
 def test_five_consecutive_failures_open_breaker_for_about_a_minute() -> None:
     machine = breakers()
-    assert fail(machine, 4, 0.0) == []
+    assert fail(machine, times=4, now=0.0) == []
     assert machine.held_until(BOB, BY_DIALLING, 0.0) == -NEVER
-    (told,) = fail(machine, 1, 1.0)
+    (told,) = fail(machine, times=1, now=1.0)
     assert isinstance(told, Tell) and isinstance(told.event, BreakerOpened)
     assert told.event.route == BY_DIALLING and told.event.reason == "refused"
     assert 54.0 <= told.event.seconds <= 66.0
@@ -63,7 +63,7 @@ def test_five_consecutive_failures_open_breaker_for_about_a_minute() -> None:
 def test_success_resets_the_failure_count() -> None:
     machine = breakers()
     for _ in range(10):
-        assert fail(machine, 4, 0.0) == []
+        assert fail(machine, times=4, now=0.0) == []
         assert machine.worked(BOB, BY_DIALLING) == []
     assert machine.views(0.0) == ()
 
@@ -71,13 +71,13 @@ def test_success_resets_the_failure_count() -> None:
 def test_failed_trial_doubles_backoff_up_to_ten_minutes() -> None:
     machine = breakers()
     now, lengths = 0.0, []
-    fail(machine, 5, now)
+    fail(machine, times=5, now=now)
     for _ in range(7):
         until = machine.held_until(BOB, BY_DIALLING, now)
         lengths.append(until - now)
         now = until
         assert state(machine, now) == "half_open"
-        assert fail(machine, 1, now) == [], "it was told once that it opened"
+        assert fail(machine, times=1, now=now) == [], "it was told once that it opened"
         assert state(machine, now) == "open"
     for length, expected in zip(lengths, (60, 120, 240, 480, 600, 600, 600), strict=True):
         assert 0.9 * expected <= length <= 1.1 * expected
@@ -86,17 +86,17 @@ def test_failed_trial_doubles_backoff_up_to_ten_minutes() -> None:
 
 def test_success_closes_breaker_and_resets_backoff() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
-    fail(machine, 1, 100.0)
+    fail(machine, times=5, now=0.0)
+    fail(machine, times=1, now=100.0)
     assert machine.worked(BOB, BY_DIALLING) == [Tell(BreakerClosed("01", BY_DIALLING))]
     assert machine.held_until(BOB, BY_DIALLING, 100.0) == -NEVER
-    fail(machine, 5, 200.0)
+    fail(machine, times=5, now=200.0)
     assert machine.held_until(BOB, BY_DIALLING, 200.0) <= 266.0
 
 
 def test_half_open_breaker_allows_one_trial_at_a_time() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
+    fail(machine, times=5, now=0.0)
     now = machine.held_until(BOB, BY_DIALLING, 0.0)
     assert machine.held_until(BOB, BY_DIALLING, now) <= now
     machine.tried(BOB, BY_DIALLING, now)
@@ -110,8 +110,8 @@ def test_half_open_breaker_allows_one_trial_at_a_time() -> None:
 
 def test_reachable_peer_gets_an_immediate_trial() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
-    fail(machine, 5, 0.0, BY_ASKING)
+    fail(machine, times=5, now=0.0)
+    fail(machine, times=5, now=0.0, route=BY_ASKING)
     assert machine.allow_immediate_trial(CAROL, 1.0) is False
     assert machine.allow_immediate_trial(BOB, 1.0) is True
     assert state(machine, 1.0) == state(machine, 1.0, BY_ASKING) == "half_open"
@@ -121,23 +121,23 @@ def test_reachable_peer_gets_an_immediate_trial() -> None:
 
 def test_reachability_does_not_reset_a_closed_breaker() -> None:
     machine = breakers()
-    fail(machine, 4, 0.0)
+    fail(machine, times=4, now=0.0)
     assert machine.allow_immediate_trial(BOB, 0.0) is False
-    assert len(fail(machine, 1, 0.0)) == 1
+    assert len(fail(machine, times=1, now=0.0)) == 1
 
 
 def test_routes_and_peers_are_independent() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
+    fail(machine, times=5, now=0.0)
     assert machine.held_until(BOB, BY_ASKING, 0.0) == -NEVER
     assert machine.held_until(CAROL, BY_DIALLING, 0.0) == -NEVER
-    fail(machine, 4, 0.0, BY_ASKING)
+    fail(machine, times=4, now=0.0, route=BY_ASKING)
     assert state(machine, 0.0, BY_ASKING) == "closed"
 
 
 def test_link_is_retried_after_backoff_even_if_unneeded() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
+    fail(machine, times=5, now=0.0)
     due = machine.next_wakeup()
     assert machine.wake(due - 0.01) == []
     assert machine.wake(due) == [NeedLink(BOB)]
@@ -145,7 +145,7 @@ def test_link_is_retried_after_backoff_even_if_unneeded() -> None:
 
 def test_unused_breaker_is_removed() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0, BY_ASKING)
+    fail(machine, times=5, now=0.0, route=BY_ASKING)
     for _ in range(3):
         machine.wake(machine.next_wakeup())
     assert machine.views(10_000.0) == ()
@@ -154,7 +154,7 @@ def test_unused_breaker_is_removed() -> None:
 
 def test_a_dead_member_has_no_breaker() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
+    fail(machine, times=5, now=0.0)
     machine.forget(BOB)
     assert machine.views(0.0) == ()
 
@@ -312,7 +312,7 @@ def test_open_breaker_delays_dialing_until_the_trial() -> None:
         held_until=lambda whom, now: machine.held_until(whom, BY_DIALLING, now),
         tried=lambda whom, now: machine.tried(whom, BY_DIALLING, now),
     )
-    fail(machine, 5, 0.0)
+    fail(machine, times=5, now=0.0)
     until = machine.held_until(BOB, BY_DIALLING, 0.0)
     assert dialing.need(BOB, 1.0) == []
     assert dialing.need(BOB, until - 1.0) == []
@@ -331,9 +331,9 @@ def test_open_bulk_breaker_does_not_block_requests() -> None:
 
 def test_urgent_caller_may_retry_before_the_backoff_ends() -> None:
     machine = breakers()
-    fail(machine, 5, 0.0)
+    fail(machine, times=5, now=0.0)
     until = machine.held_until(BOB, BY_DIALLING, 1.0)
     assert until > 50.0 and machine.held_until(BOB, BY_DIALLING, 1.0, 40.0) == 40.0
-    fail(machine, 1, 45.0)  # A failed early retry does not extend the backoff for other callers.
+    fail(machine, times=1, now=45.0)  # A failed early retry does not extend the backoff for other callers.
     assert machine.held_until(BOB, BY_DIALLING, 46.0) == until
     assert machine.held_until(BOB, BY_DIALLING, 46.0, 40.0) == min(until, 85.0)

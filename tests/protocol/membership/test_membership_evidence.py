@@ -107,5 +107,5 @@ def test_view_is_independent_of_metadata_order(said: list[tuple[str, int, int]])
 
 
 def test_updates_round_trip_and_unknown_states_are_skipped() -> None:
-    packed = update_of(CARD, 7, SUSPECT, b"eve.") + update_of(CARD, 1, 9)
+    packed = update_of(CARD, 7, SUSPECT, b"eve.") + update_of(CARD, incarnation=1, state=9)
     assert read_updates(packed) == [(CARD.key, 1000, 7, SUSPECT, b"eve.")]

@@ -380,7 +380,7 @@ def test_a_clock_that_went_back_and_a_lost_store_do_not_keep_a_node_out() -> Non
 
 def test_the_same_seed_gives_the_same_history() -> None:
     def history() -> list[object]:
-        net = world(8, 5, watched=False)
+        net = world(size=8, seed=5, watched=False)
         net.loss, net.packets = 0.2, []
         net.crash(net.nodes[3])
         net.run(net.now + 15.0)

@@ -112,7 +112,7 @@ def test_copy_of_a_peer_that_went_back_does_not_count(software: dict[int, str]) 
     restart(world, 1)
     query = core(world, 0).query
     assert not query.is_held_elsewhere(query.record(ArtifactKey("models", "author", "best.pth")))
-    assert drain(world, 0, 10.0).below
+    assert drain(world, 0, seconds=10.0).below
 
 
 @pytest.mark.slow

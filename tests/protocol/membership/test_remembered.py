@@ -10,6 +10,7 @@ from ringgossip.protocol.membership import remembered
 from ringgossip.protocol.membership.seeds import Seeds
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.simulation.world import World
+from tests.helpers.cores import give_input
 
 DAY = 86_400
 
@@ -33,7 +34,7 @@ def alive(world: World, index: int) -> int:
 
 def later(world: World, index: int, days: int) -> None:
     core, node = world.nodes[index].core, world.nodes[index]
-    node.give(0, 0, core.clock_read, node.clock.wall() + days * DAY)
+    give_input(node, core.clock_read, node.clock.wall() + days * DAY)
 
 
 def test_killed_peers_meet_again_without_their_seed() -> None:
@@ -51,9 +52,9 @@ def test_member_that_starts_before_its_network_keeps_its_remembered_address() ->
     world = formed(2)
     node, real = world.nodes[1], world.facts_of(1).addresses
     offline = replace(world.facts_of(1), addresses=(Address("127.0.0.1", 7946),))
-    node.give(0, 0, node.core.change_facts, offline)
+    give_input(node, node.core.change_facts, offline)
     world.run(10)
-    later(world, 0, 1)  # The list is stored at least once a day.
+    later(world, 0, days=1)  # The list is stored at least once a day.
     world.run(2)
     assert world.nodes[0].core.query.member(node.certificate.peer_id).facts.addresses == offline.addresses
     rows = [key for key, flag in world.nodes[0].disk.flags if flag == "member"]
@@ -81,12 +82,12 @@ def test_revoked_and_long_gone_members_are_forgotten_but_not_while_alone() -> No
     world.run(10)
     assert stored(world, 0) == {names[1], names[2]}
     for index in (0, 1):
-        later(world, index, 8)
+        later(world, index, days=8)
     world.run(10)
     assert stored(world, 0) == {names[1]}
     world.leave(1)
     world.run(5)
-    later(world, 0, 40)
+    later(world, 0, days=40)
     world.run(200)
     assert stored(world, 0) == {names[1]}
 
@@ -136,7 +137,7 @@ def test_groups_that_formed_separately_after_a_restart_merge() -> None:
         world.restart(index)
     for index, other in ((1, 0), (3, 2)):
         node = world.nodes[index]
-        node.give(0, 0, node.core.set_seeds, "config", [world.network.addresses[other]])
+        give_input(node, node.core.set_seeds, "config", [world.network.addresses[other]])
     world.run(0.9)
     assert [alive(world, index) for index in range(4)] == [2, 2, 2, 2]
     world.run(30)

@@ -53,6 +53,7 @@ from ringgossip.wire.messages import (
     Records,
 )
 from tests.helpers.artifacts import Origin, manifest_of
+from tests.helpers.cores import give_input
 
 MB = 1_000_000
 
@@ -107,7 +108,7 @@ def bring(world: World, index: int, *messages: Message) -> None:
     for message in messages:
         link = links(world, index)[0]
         sender = core(world, index).machines.dialing.peer_of(link)
-        world.nodes[index].give(3, 0, core(world, index).receive, message, sender, link)
+        give_input(world.nodes[index], core(world, index).receive, message, sender, link)
         world.run(2.0)
 
 
@@ -141,7 +142,7 @@ def test_changed_metadata_moves_no_chunk() -> None:
     assert record is not None
     moved = world.counter("chunk_bytes_received")
     draft = Draft(9, "models", "m", record.size, record.chunk_size, record.root, {"quality": 0.9})
-    world.nodes[0].give(3, 0, core(world, 0).publish, draft)
+    give_input(world.nodes[0], core(world, 0).publish, draft)
     world.run(1.0)
     assert world.settle(20.0) is not None, world.problems()
     assert world.counter("chunk_bytes_received") == moved

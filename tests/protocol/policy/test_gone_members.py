@@ -8,7 +8,7 @@ from tests.helpers.cores import core, long_world_of, publish_with
 def test_spreading_forgets_the_refusals_of_forgotten_members():
     takes = RuleSettings(want=("games",))
     world = long_world_of(PeerSpec("author"), PeerSpec("first", rules=takes), PeerSpec("second", rules=takes))
-    publish_with(world, 0, "games", "g.db", 100)
+    publish_with(world, 0, "games", "g.db", games=100)
     machines = core(world, 0).machines
     first, second = (core(world, index).me for index in (1, 2))
     assert {peer for peer, _ in machines.spreading._reported_refusals} == {first, second}

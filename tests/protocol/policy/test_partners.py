@@ -188,9 +188,9 @@ def test_interval_comes_from_settings_and_ephemeral_is_never_longer() -> None:
     def interval(strategy: str, main: float, short: float) -> float:
         return plan_for(strategy, "games", "selfplay", interval=main, ephemeral_interval=short).interval
 
-    assert interval("hybrid", 300, 30) == 300
-    assert interval("ephemeral", 300, 20) == 20
-    assert interval("ephemeral", 10, 30) == 10
+    assert interval("hybrid", main=300, short=30) == 300
+    assert interval("ephemeral", main=300, short=20) == 20
+    assert interval("ephemeral", main=10, short=30) == 10
 
 
 @pytest.mark.parametrize(

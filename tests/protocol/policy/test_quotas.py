@@ -14,7 +14,7 @@ from ringgossip.protocol.policy.quotas import Account
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
-from tests.helpers.cores import KB, ask, core, rows, sync, told, world_of
+from tests.helpers.cores import KB, ask, core, give_input, rows, sync, told, world_of
 
 HUB, ONE, TWO, ENROLLED = range(4)
 
@@ -45,7 +45,7 @@ def held(world: World) -> list[str]:
 
 def set_quota(world: World, **quota: int) -> None:
     hub = core(world, HUB)
-    world.nodes[HUB].give(3, 0, hub.change_rules, replace(hub.query.rule_settings(), quota=Quota(**quota)))
+    give_input(world.nodes[HUB], hub.change_rules, replace(hub.query.rule_settings(), quota=Quota(**quota)))
     world.run(8.0)
 
 
@@ -138,7 +138,7 @@ def test_nodes_of_one_token_share_its_quota_also_after_a_restart() -> None:
 
 def test_by_default_only_token_nodes_are_limited_to_half_the_disk() -> None:
     world = cluster()
-    world.nodes[HUB].give(3, 0, core(world, HUB).disk_changed, DiskUse(100 * KB, 900 * KB))
+    give_input(world.nodes[HUB], core(world, HUB).disk_changed, DiskUse(100 * KB, 900 * KB))
     publish(world, ONE, "a", 501)
     publish(world, TWO, "a", 500)
     publish(world, ENROLLED, "a", 600)

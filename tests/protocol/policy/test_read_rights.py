@@ -13,7 +13,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import Busy, GetChunks, GetPages, Have
-from tests.helpers.cores import KB, ask, core, drain, holders, rows, sync, told, world_of
+from tests.helpers.cores import KB, ask, core, drain, give_input, holders, rows, sync, told, world_of
 from tests.helpers.facts import says
 
 ALL = RuleSettings(want=("games", "models", "npz"), copies=0)
@@ -73,7 +73,7 @@ def test_copies_go_only_to_nodes_that_may_read_them() -> None:
     world.run(5.0)
     offered = []
     core(world, 3).machines.offers._take = lambda record, *_: offered.append(record.name) or ("kind", [])
-    drain(world, OWNER, 10.0)
+    drain(world, OWNER, seconds=10.0)
     assert not [name for name in offered if name.startswith("train")]
 
 
@@ -106,7 +106,7 @@ def test_excluded_node_is_told_why_and_is_served_once_the_line_is_gone() -> None
         "`exclude:` on owner ... models",
     )
     assert not world.nodes[RENTED].disk.reserved and len(told(world, RENTED, TransferStalled)) == 1
-    world.nodes[OWNER].give(3, 0, core(world, OWNER).change_rules, ALL)
+    give_input(world.nodes[OWNER], core(world, OWNER).change_rules, ALL)
     world.run(70.0)
     assert rented.holds(record)
 
@@ -117,12 +117,12 @@ def test_publishing_the_root_of_a_forbidden_artifact_yields_nothing(hub_has_it: 
     world.checks.after_step = lambda *_: None  # The promises assume that authors have what they publish.
     hub, rented = core(world, HUB), core(world, RENTED)
     if not hub_has_it:
-        world.nodes[HUB].give(3, 0, hub.change_rules, replace(ALL, want=("games",)))
+        give_input(world.nodes[HUB], hub.change_rules, replace(ALL, want=("games",)))
     world.publish(OWNER, "npz", "secret", size=20_000 * KB)
     world.run(10.0)
     secret = newest(world, "npz", "owner", "secret")
     draft = Draft(99, "games", "mine", secret.size, secret.chunk_size, secret.root, {})
-    world.nodes[RENTED].give(3, 0, rented.publish, draft)
+    give_input(world.nodes[RENTED], rented.publish, draft)
     world.run(120.0)
     claimed = newest(world, "games", "rented", "mine")
     assert not core(world, OWNER).query.holds(claimed) and not hub.query.holds(claimed)

@@ -15,7 +15,7 @@ from ringgossip.protocol.policy.download_order import rank_of
 from ringgossip.protocol.policy.spreading import Spreading
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import rules_of, wanting_of
+from tests.helpers.cores import give_input, rules_of, wanting_of
 from tests.protocol.placement_worlds import MB, core, placed, published, together
 
 GB = 10**9
@@ -38,7 +38,7 @@ def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
     full, free = DiskUse(900 * GB, 50 * GB), DiskUse(300 * GB, 650 * GB)
     node = world.nodes[1]
-    node.give(3, 0, core(world, "train-2").disk_changed, full)
+    give_input(node, core(world, "train-2").disk_changed, full)
     world.run(2.0)
     told = [event for _, event in node.events if isinstance(event, ReceivingChanged)]
     assert [(event.kind, event.code) for event in told] == [
@@ -51,10 +51,10 @@ def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     # Between the resume and stop thresholds the disk stays stopped.
     between = DiskUse(110 * GB, 60 * GB)
     world.disk_uses[1] = between
-    node.give(3, 0, core(world, "train-2").disk_changed, between)
+    give_input(node, core(world, "train-2").disk_changed, between)
     world.run(12.0)
     assert placed(world, games) == ["train-1"]
-    node.give(3, 0, core(world, "train-2").disk_changed, free)
+    give_input(node, core(world, "train-2").disk_changed, free)
     world.run(10.0)
     assert placed(world, games) == ["train-1", "train-2"]
 
@@ -64,7 +64,7 @@ def test_raised_disk_limit_ends_the_stop(restarts: bool) -> None:
     world = together(PeerSpec("train-1", role="training"), PeerSpec("train-2", role="training"))
     node, spec = world.nodes[1], world.specs[1]
     world.disk_uses[1] = DiskUse(22 * GB, 8 * GB)
-    node.give(3, 0, core(world, "train-2").disk_changed, world.disk_uses[1])
+    give_input(node, core(world, "train-2").disk_changed, world.disk_uses[1])
     world.run(2.0)
     games = published(world, 0, "games")
     assert placed(world, games) == ["train-1"]
@@ -74,7 +74,7 @@ def test_raised_disk_limit_ends_the_stop(restarts: bool) -> None:
         world.crash(1)
         world.restart(1)
     else:
-        node.give(3, 0, core(world, "train-2").change_rules, rules)
+        give_input(node, core(world, "train-2").change_rules, rules)
     world.run(20.0)
     assert placed(world, games) == ["train-1", "train-2"]
 
@@ -89,7 +89,7 @@ def test_role_change_at_run_time_changes_what_is_wanted() -> None:
     facts = peer.machines.membership.member(peer.me)
     assert facts is not None
     assert peer.machines.rules.plan("games").name == "hybrid"
-    world.nodes[0].give(3, 0, peer.change_facts, replace(facts.facts, role="selfplay", ephemeral=True))
+    give_input(world.nodes[0], peer.change_facts, replace(facts.facts, role="selfplay", ephemeral=True))
     world.run(5.0)
     assert (peer.machines.rules.plan("games").name, peer.machines.rules.plan("games").persistent_first) == (
         "ephemeral",

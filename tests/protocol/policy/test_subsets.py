@@ -9,7 +9,7 @@ from ringgossip.filters import Filter, filters_of, with_filters
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.disk import DiskTimes
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import core, holders, long_world_of, quiet, sync, wanting_of
+from tests.helpers.cores import core, give_input, holders, long_world_of, quiet, sync, wanting_of
 
 KB = 1000
 BOARDS = ("hex8", "go19", "square8", "shogi")
@@ -67,7 +67,7 @@ def test_reloaded_filter_fetches_what_was_published_before() -> None:
     )
     assert publish(world, "b", "npz") == set()
     rules = RuleSettings(want=[{"kind": "npz", "match": "b"}], copies=0)
-    world.nodes[1].give(3, 0, core(world, 1).change_rules, rules)
+    give_input(world.nodes[1], core(world, 1).change_rules, rules)
     world.run(15.0)
     assert holders(world, "npz", "author", "b") == {"author", "late"}
     assert publish(world, "a", "npz") == set()

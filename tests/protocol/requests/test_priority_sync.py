@@ -11,7 +11,7 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, quiet, rows, sync, world_of
+from tests.helpers.cores import KB, core, give_input, quiet, rows, sync, world_of
 
 GAMES = ["old.db", "merged.db", "new.db"]
 
@@ -70,7 +70,7 @@ def test_download_becomes_critical_and_is_awaited_but_no_request_is_stored() -> 
     world.limit(0, up=100.0 * KB, down=None)
     world.publish(0, "models", "best.pth", size=2000 * KB)
     world.run(3.0)
-    world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(**hurrying("models")))
+    give_input(world.nodes[1], core(world, 1).sync, ticket=7, asked=SyncRequest(**hurrying("models")))
     world.run(3.0)
     machines, key = core(world, 1).machines, ArtifactKey("models", "n0", "best.pth")
     assert machines.demand.priority_of(machines.catalog.get(key)) == "critical"

@@ -9,7 +9,7 @@ from ringgossip.protocol.requests.answers import SyncRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.wire.messages import Offer
-from tests.helpers.cores import KB, core, quiet, rows, start, sync, told, world_of
+from tests.helpers.cores import KB, core, give_input, quiet, rows, start, sync, told, world_of
 
 
 def artifact_flags(world, index):
@@ -45,7 +45,9 @@ def test_requested_download_resumes_after_restart() -> None:
     world.limit(0, up=100.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=2000 * KB)
     world.run(3.0)
-    world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(data_type="games", targets=("n1",)))
+    give_input(
+        world.nodes[1], core(world, 1).sync, ticket=7, asked=SyncRequest(data_type="games", targets=("n1",))
+    )
     world.run(5.0)
     assert not world.nodes[1].disk.holdings
     world.crash(1)
@@ -93,7 +95,12 @@ def test_progress_is_reported_on_target_and_sender(asked: int) -> None:
     world.limit(0, up=100.0 * KB, down=None)
     world.publish(0, "games", "games.db", size=3000 * KB)
     world.run(2.0)
-    world.nodes[asked].give(3, 0, core(world, asked).sync, 7, SyncRequest(data_type="games", targets=("n1",)))
+    give_input(
+        world.nodes[asked],
+        core(world, asked).sync,
+        ticket=7,
+        asked=SyncRequest(data_type="games", targets=("n1",)),
+    )
     done = []
     for _ in range(3):
         world.run(6.0)
@@ -152,7 +159,7 @@ def test_orphan_games_detected_pulls_from_that_node() -> None:
     world = world_of(*quiet(3))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
-    world.nodes[1].give(3, 0, core(world, 1).signal, signal("ORPHAN_GAMES_DETECTED", {"node_id": "n0"}))
+    give_input(world.nodes[1], core(world, 1).signal, signal("ORPHAN_GAMES_DETECTED", {"node_id": "n0"}))
     world.run(3.0)
     assert world.nodes[1].disk.holds(ArtifactKey("games", "n0", "games.db"), 1)
     assert told(world, 0, type(signal("ORPHAN_GAMES_DETECTED", {"node_id": "n0"}))), "it was told too"
@@ -173,7 +180,7 @@ def test_orphan_recovery_filters_by_config_key(config_key: str, pulled: set[str]
         world.publish(0, "games", name, size=300 * KB, metadata={"board_type": board, "num_players": 2})
     world.run(3.0)
     told_of = signal("ORPHAN_GAMES_DETECTED", {"node_id": "n0", "config_key": config_key})
-    world.nodes[1].give(3, 0, core(world, 1).signal, told_of)
+    give_input(world.nodes[1], core(world, 1).signal, told_of)
     world.run(3.0)
     assert {key.name for key, _ in world.nodes[1].disk.holdings} == pulled
     [registered] = told(world, 1, OrphanGamesRegistered)
@@ -184,11 +191,11 @@ def test_training_signal_is_forwarded_and_raises_weight_until_completed() -> Non
     world = world_of(*quiet(3))
     trainer = core(world, 2).me
     before = core(world, 1).machines.rules.weights.partner_weight(trainer)
-    world.nodes[0].give(3, 0, core(world, 0).signal, signal("TRAINING_STARTED", {"node_id": "n2"}))
+    give_input(world.nodes[0], core(world, 0).signal, signal("TRAINING_STARTED", {"node_id": "n2"}))
     world.run(5.0)
     during = core(world, 1).machines.rules.weights.partner_weight(trainer)
     assert during == before + 50
-    world.nodes[0].give(3, 0, core(world, 0).signal, signal("TRAINING_COMPLETED", {"host": "n2"}))
+    give_input(world.nodes[0], core(world, 0).signal, signal("TRAINING_COMPLETED", {"host": "n2"}))
     world.run(5.0)
     assert core(world, 1).machines.rules.weights.partner_weight(trainer) == before
 
@@ -202,7 +209,7 @@ def test_node_recovered_signal_retries_downloads_that_failed_on_disk(told_of: bo
     world.run(120.0)
     world.nodes[1].disk.write_error = None
     if told_of:
-        world.nodes[0].give(3, 0, core(world, 0).signal, signal("NODE_RECOVERED", {"node_id": "n1"}))
+        give_input(world.nodes[0], core(world, 0).signal, signal("NODE_RECOVERED", {"node_id": "n1"}))
     world.run(2.0)
     assert len(world.nodes[1].disk.holdings) == (5 if told_of else 0), "else it waits for its back-off"
     world.run(120.0)
@@ -228,7 +235,7 @@ def test_tiny_offered_limit_is_clamped_and_lifted_by_next_request() -> None:
     record = next(core(world, 1).machines.catalog.records())
     link = next(iter(core(world, 1).machines.dialing._links))
     liar = core(world, 1).machines.dialing.peer_of(link)
-    world.nodes[1].give(3, 0, core(world, 1).receive, Offer(entry_of(record), 2, True, 1), liar, link)
+    give_input(world.nodes[1], core(world, 1).receive, Offer(entry_of(record), 2, True, 1), liar, link)
     world.run(8.0)
     (pull,) = core(world, 1).machines.transfer.pulls()
     assert pull.bytes_done() > 400 * KB
@@ -241,9 +248,9 @@ def test_bogus_offers_do_not_crowd_out_new_ones(monkeypatch: pytest.MonkeyPatch)
     link = next(iter(core(world, 1).machines.dialing._links))
     liar = core(world, 1).machines.dialing.peer_of(link)
     invented = b"".join(bytes([number]) * 72 for number in range(9))
-    world.nodes[1].give(3, 0, core(world, 1).receive, Offer(invented, 2, True, 0), liar, link)
+    give_input(world.nodes[1], core(world, 1).receive, Offer(invented, 2, True, 0), liar, link)
     later = bytes([77]) * 72
-    world.nodes[1].give(3, 0, core(world, 1).receive, Offer(later, 2, True, 0), liar, link)
+    give_input(world.nodes[1], core(world, 1).receive, Offer(later, 2, True, 0), liar, link)
     assert list(core(world, 1).machines.offers._early)[-1] == later[:32]
     assert len(core(world, 1).machines.offers._early) == 3
 
@@ -274,7 +281,7 @@ def test_unanswered_offer_survives_restart_of_both_ends() -> None:
     world.run(3.0)
     world.nodes[1].pause()
     asked = SyncRequest(data_type="games", targets=("n1",))
-    world.nodes[0].give(3, 0, core(world, 0).sync, 7, asked)
+    give_input(world.nodes[0], core(world, 0).sync, ticket=7, asked=asked)
     world.run(0.5)
     assert len(core(world, 0).machines.pending_offers) == 1, (
         "it is on disk although the sync has not timed out"
@@ -327,10 +334,12 @@ def test_request_priority_survives_restart() -> None:
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
     world.nodes[1].disk.write_error = "no space left on the disk"
-    world.nodes[1].give(
-        3, 0, core(world, 1).sync, 7,
-        SyncRequest(data_type="games", targets=("n1",), priority="critical"),
-    )  # fmt: skip
+    give_input(
+        world.nodes[1],
+        core(world, 1).sync,
+        ticket=7,
+        asked=SyncRequest(data_type="games", targets=("n1",), priority="critical"),
+    )
     world.run(1.0)
     world.nodes[1].disk.write_error = None
     world.crash(1)
@@ -345,7 +354,9 @@ def test_disk_error_backoff_survives_restart() -> None:
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
     world.nodes[1].disk.write_error = "no space left on the disk"
-    world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(data_type="games", targets=("n1",)))
+    give_input(
+        world.nodes[1], core(world, 1).sync, ticket=7, asked=SyncRequest(data_type="games", targets=("n1",))
+    )
     world.run(70.0)
     key = ArtifactKey("games", "n0", "games.db")
     tries = core(world, 1).machines.transfer.backlog.backoff.tries(key)

@@ -26,6 +26,7 @@ from tests.helpers.cores import (
     ask,
     core,
     drain,
+    give_input,
     holders,
     long_world_of,
     publish_with,
@@ -278,14 +279,14 @@ def test_sync_from_a_bystander_moves_the_newest_version(world) -> None:
 
 def test_caller_that_waits_for_copies_is_served_at_once(world) -> None:
     sequence = get_ahead(world)
-    world.nodes[AUTHOR].give(3, 0, core(world, AUTHOR).need_copies, newest(world), 3, {})
+    give_input(world.nodes[AUTHOR], core(world, AUTHOR).need_copies, newest(world), copies=3, tried={})
     world.run(1.0)
     assert copies(world, sequence) == 3
 
 
 def test_drain_is_served_at_once(world) -> None:
     sequence = get_ahead(world)
-    drain(world, AUTHOR, 3.0)
+    drain(world, AUTHOR, seconds=3.0)
     world.run(1.0)
     assert copies(world, sequence) >= 3
     assert informed(world, sequence) == {TRAINER, *PLAYERS}
@@ -293,7 +294,7 @@ def test_drain_is_served_at_once(world) -> None:
 
 def test_node_that_begins_to_want_games_gets_the_newest_at_once(world) -> None:
     sequence, index = get_ahead(world), bystander(world)
-    world.nodes[index].give(3, 0, core(world, index).change_rules, RuleSettings(want=("games",)))
+    give_input(world.nodes[index], core(world, index).change_rules, RuleSettings(want=("games",)))
     world.run(4.0)
     assert f"p{index}" in holders(world, *KEY, sequence)
 

@@ -17,7 +17,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Explanation
 from ringgossip.simulation.stories import workload
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import core, told
+from tests.helpers.cores import core, give_input, told
 from tests.helpers.facts import says
 
 GB = 10**9
@@ -98,7 +98,7 @@ def test_explanations_stay_accurate_with_full_disks_and_suspended_nodes() -> Non
     world.run(3.0)
     agree(world)
     workload.fill(world, OTHER, 0.99, GB // 2)  # below the disk floor, so it accepts no kind
-    world.nodes[LATER].give(3, 0, core(world, LATER).change_rules, replace(RULES, state="suspended"))
+    give_input(world.nodes[LATER], core(world, LATER).change_rules, replace(RULES, state="suspended"))
     world.run(5.0)
     publish(world, TRAIN, PLAY, name="b")
     world.run(20.0)
@@ -108,7 +108,7 @@ def test_explanations_stay_accurate_with_full_disks_and_suspended_nodes() -> Non
         assert about(found, "later", kind) == {"status"}
         assert about(found, "head", kind) == {"coordinator"}
     workload.fill(world, OTHER, 0.1, 900 * GB)
-    world.nodes[LATER].give(3, 0, core(world, LATER).change_rules, RULES)
+    give_input(world.nodes[LATER], core(world, LATER).change_rules, RULES)
     assert world.settle(60.0) is not None
     world.run(5.0)
     found = [one for one in agree(world) if one.node in ("other", "later")]
@@ -118,7 +118,7 @@ def test_explanations_stay_accurate_with_full_disks_and_suspended_nodes() -> Non
 def test_spent_budget_is_explained_with_its_reset_time() -> None:
     world = together()
     spends = replace(RULES, budget=Budget(send_bytes_per_day=1_500_000))
-    world.nodes[PLAY].give(3, 0, core(world, PLAY).change_rules, spends)
+    give_input(world.nodes[PLAY], core(world, PLAY).change_rules, spends)
     world.run(2.0)
     publish(world, PLAY, size=1_200_000)
     assert world.run_until(lambda: bool(told(world, PLAY, BudgetSpent)), 30.0) is not None

@@ -19,7 +19,7 @@ from ringgossip.protocol.status.overview import (
 )
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
-from tests.helpers.cores import core, world_of
+from tests.helpers.cores import core, give_input, world_of
 
 MB = 2**20
 
@@ -167,7 +167,7 @@ def test_target_that_the_cluster_is_too_small_for_is_a_note() -> None:
 
 def poll(world: World, requester: int) -> Overview:
     peer = core(world, requester)
-    world.nodes[requester].give(3, 0, peer.poll_reports)
+    give_input(world.nodes[requester], peer.poll_reports)
     world.run(0.5)
     return overview(peer.machines.membership.members(), peer.machines.reports, world.now)
 

@@ -9,7 +9,7 @@ from ringgossip.simulation.faults.builtin import Pause
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import Report
-from tests.helpers.cores import core, world_of
+from tests.helpers.cores import core, give_input, world_of
 
 EVERYTHING = RuleSettings(want=tuple(KINDS))
 
@@ -17,7 +17,7 @@ EVERYTHING = RuleSettings(want=tuple(KINDS))
 def poll(world: World, requester: int = 0) -> dict[str, Report]:
     """Request reports from all members and return those that the requester has afterwards."""
     node = world.nodes[requester]
-    node.give(3, 0, core(world, requester).poll_reports)
+    give_input(node, core(world, requester).poll_reports)
     world.run(0.5)
     known = core(world, requester).machines.reports.known(world.now)
     return {
@@ -53,7 +53,7 @@ def test_replies_are_awaited_except_from_silent_members() -> None:
     reports, node = core(world, 0).machines.reports, world.nodes[0]
 
     def ask(seconds: float = 1.5) -> bool:
-        node.give(3, 0, core(world, 0).poll_reports)
+        give_input(node, core(world, 0).poll_reports)
         waits = reports.awaited()
         world.run(seconds)
         return waits

@@ -55,17 +55,19 @@ def ask(
 def test_chunks_are_compressed_only_on_request() -> None:
     bases = OLD.chunk_hash(0) + bytes(HASH_BYTES)
     machine = serving()
-    first, *more = granted(ask(machine, 1, (0, 101), True, bases))
+    first, *more = granted(ask(machine, request=1, indices=(0, 101), compressed=True, bases=bases))
     [second, *_] = more + granted(machine.chunk_sent(A, 1, 0, CHUNK, 0.1))
     assert (first.compress, first.base) == (True, OLD.chunk_hash(0))
     assert (second.compress, second.base) == (True, b"")
-    assert not any(sent.compress for sent in granted(ask(serving(), 1, (0, 101), False)))
+    assert not any(
+        sent.compress for sent in granted(ask(serving(), request=1, indices=(0, 101), compressed=False))
+    )
 
 
 def test_send_limit_counts_compressed_bytes() -> None:
     """At a limit of one chunk per second and 10:1 compression, ten chunks are sent per second."""
     machine = serving(rate=float(CHUNK))
-    waiting, now, left = granted(ask(machine, 1, tuple(range(60)), True)), 0.0, 0
+    waiting, now, left = granted(ask(machine, request=1, indices=tuple(range(60)), compressed=True)), 0.0, 0
     while now < 5.0:
         for chunk in waiting:
             left += 1
@@ -95,10 +97,10 @@ def tries(machine: Compression, share: float, count: int, has_base: bool = False
 
 def test_incompressible_data_is_retried_rarely() -> None:
     machine = Compression()
-    assert tries(machine, 1.0, 1000) == 6
+    assert tries(machine, share=1.0, count=1000) == 6
     # Deltas and plain compression back off separately, because either can work where the other fails.
-    assert tries(machine, 0.02, 100, has_base=True) == 100
-    assert tries(machine, 1.0, 10) == 0
+    assert tries(machine, share=0.02, count=100, has_base=True) == 100
+    assert tries(machine, share=1.0, count=10) == 0
 
 
 def test_one_incompressible_chunk_does_not_stop_compression() -> None:
@@ -110,7 +112,7 @@ def test_one_incompressible_chunk_does_not_stop_compression() -> None:
 
 
 def least_gain_of(machine: Serving) -> float:
-    [chunk] = granted(ask(machine, 99, (0,), True))
+    [chunk] = granted(ask(machine, request=99, indices=(0,), compressed=True))
     assert chunk.compress
     return chunk.least_gain
 
@@ -123,7 +125,9 @@ def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
 
 def test_planes_are_tried_only_for_an_able_peer_on_a_slow_link() -> None:
     def flags(able: bool, **more) -> tuple[bool, bool]:
-        [chunk] = granted(ask(serving(accepts_planes=lambda peer: able, **more), 1, (0,), True))
+        [chunk] = granted(
+            ask(serving(accepts_planes=lambda peer: able, **more), request=1, indices=(0,), compressed=True)
+        )
         return chunk.accepts_planes, chunk.try_planes
 
     assert flags(True, rate=SLOW_LINE / 2) == (True, True)
@@ -142,7 +146,7 @@ def test_short_last_chunk_starts_no_cooldown() -> None:
 def test_slow_link_is_detected_within_a_second() -> None:
     machine = serving()
     for request in range(1, 4):
-        ask(machine, request, (request,), False)
+        ask(machine, request=request, indices=(request,), compressed=False)
         machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
     assert least_gain_of(machine) == 0
 
@@ -153,15 +157,15 @@ def test_deltas_resume_soon_after_a_fully_changed_layer() -> None:
         machine.grant(key, b"root", CHUNK, True, True)
     for key in together:
         machine.left(key, CHUNK)
-    assert tries(machine, 0.02, 50, has_base=True) == 49
-    assert tries(Compression(), 1.0, 100, has_base=True) <= 7, "if all is new, few are tried"
+    assert tries(machine, share=0.02, count=50, has_base=True) == 49
+    assert tries(Compression(), share=1.0, count=100, has_base=True) <= 7, "if all is new, few are tried"
 
 
 def test_gain_too_small_for_fast_link_is_still_used_on_slow_link() -> None:
     machine = Compression()
     machine.grant((B, 1, 0), b"root", CHUNK, True, False, 1 / 3)
     machine.left((B, 1, 0), CHUNK)
-    assert tries(machine, 0.8, 10) == 10
+    assert tries(machine, share=0.8, count=10) == 10
 
 
 # --- download -------------------------------------------------------------------------------------

@@ -32,10 +32,16 @@ def holder(content: Manifest) -> Serving:
 
 
 def ask(
-    machine: Serving, who: PeerId, root: bytes, now: float, *indices: int, referred: int = 0
+    machine: Serving,
+    who: PeerId,
+    root: bytes,
+    *,
+    now: float,
+    indices: tuple[int, ...] = (0,),
+    referred: int = 0,
 ) -> tuple[int, list[PeerId]]:
     """Request chunks; return the number sent and the peers that the holder refers to."""
-    out: Out = machine.receive(GetChunks(1, root, indices or (0,), referred=referred), who, ON, now)
+    out: Out = machine.receive(GetChunks(1, root, indices, referred=referred), who, ON, now)
     given = 0
     while sends := [effect for effect in out if isinstance(effect, SendChunk)]:
         given += len(sends)
@@ -49,7 +55,7 @@ def ask(
 def test_chunk_is_sent_twice_and_referrals_form_a_tree() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
-    told = [ask(machine, who, content.root, 0.1 * place) for place, who in enumerate(PEERS[:8])]
+    told = [ask(machine, who, content.root, now=0.1 * place) for place, who in enumerate(PEERS[:8])]
     assert told[:2] == [(1, []), (1, [])]
     parents = [PEERS.index(one) for given, others in told[2:] for one in others if not given]
     assert parents == [0, 0, 1, 1, 2, 2]
@@ -59,7 +65,7 @@ def test_requester_is_served_after_two_failed_referrals() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
     turns = [(0, 0), (1, 0), (2, 0), (2, 1), (2, 2)]
-    told = [ask(machine, PEERS[who], content.root, float(who), referred=times) for who, times in turns]
+    told = [ask(machine, PEERS[who], content.root, now=float(who), referred=times) for who, times in turns]
     assert [given for given, _ in told] == [1, 1, 0, 0, 1]
     assert told[3][1] == [PEERS[0], PEERS[1]]
 
@@ -67,7 +73,7 @@ def test_requester_is_served_after_two_failed_referrals() -> None:
 def test_repeat_requester_is_referred_to_the_other_recipient() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
-    told = [ask(machine, PEERS[who], content.root, 0.0) for who in (0, 0, 1, 0)]
+    told = [ask(machine, PEERS[who], content.root, now=0.0) for who in (0, 0, 1, 0)]
     assert told == [(1, []), (1, []), (1, []), (0, [PEERS[1]])]
 
 
@@ -75,14 +81,14 @@ def test_disconnected_recipient_does_not_count_as_a_copy() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
     for who in PEERS[:2]:
-        ask(machine, who, content.root, 0.0)
+        ask(machine, who, content.root, now=0.0)
     machine.link_broken(PEERS[0], 1.0)
-    assert ask(machine, PEERS[2], content.root, 1.0) == (1, [])
+    assert ask(machine, PEERS[2], content.root, now=1.0) == (1, [])
 
 
 def test_small_requests_are_not_referred() -> None:
     machine = holder(content := manifest_of(1))
-    assert [ask(machine, who, content.root, 0.0)[0] for who in PEERS] == [1] * len(PEERS)
+    assert [ask(machine, who, content.root, now=0.0)[0] for who in PEERS] == [1] * len(PEERS)
 
 
 @pytest.mark.slow
@@ -102,7 +108,7 @@ def test_one_referral_lists_all_chunks_sent_twice():
     content = manifest_of(40, chunk=LARGE)
     machine = holder(content)
     for who in PEERS[:2]:
-        assert ask(machine, who, content.root, 0.0, 3, 5, 7)[0] == 3
+        assert ask(machine, who, content.root, now=0.0, indices=(3, 5, 7))[0] == 3
     [answer] = machine.receive(GetChunks(1, content.root, (5,)), PEERS[2], ON, 0.0)
     assert sorted(answer.message.indices) == [3, 5, 7]
 

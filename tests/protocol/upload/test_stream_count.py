@@ -26,21 +26,21 @@ def test_count_settles_at_the_fewest_streams_that_fill_the_link(
     count = StreamCount()
     count.backlog(0.0, RTT, 16, bbr)
     assert count.wanted == FIRST
-    assert send(count, each, link, 0.0, 120.0) == enough
+    assert send(count, each=each, link=link, start=0.0, seconds=120.0) == enough
 
 
 def test_count_grows_under_loss_and_obeys_a_lower_limit() -> None:
     count = StreamCount()
     count.backlog(0.0, RTT, 16, True)
-    assert send(count, 35e6, 30e6, 0.0, 120.0) == 1
-    assert send(count, 1e6, 30e6, 120.0, 600.0) == 16
-    assert send(count, 1e6, 30e6, 720.0, 10.0, limit=3) == 3
+    assert send(count, each=35e6, link=30e6, start=0.0, seconds=120.0) == 1
+    assert send(count, each=1e6, link=30e6, start=120.0, seconds=600.0) == 16
+    assert send(count, each=1e6, link=30e6, start=720.0, seconds=10.0, limit=3) == 3
 
 
 def test_local_link_and_idle_link_start_with_one_stream() -> None:
     count = StreamCount()
     count.backlog(0.0, 0.0002, 16, False)
-    assert send(count, 1e6, 1e9, 0.0, 30.0) == 1
+    assert send(count, each=1e6, link=1e9, start=0.0, seconds=30.0) == 1
     count.backlog(30.0, RTT, 16, False)
     count.delivered(1, True, 31.0 + IDLE_TIMEOUT, RTT, 16)
     assert count.wanted == 1
@@ -51,5 +51,5 @@ def test_heavy_loss_reduces_streams_unless_throughput_drops(each: float, expecte
     counters = ((1000 * step, 100 * step) for step in range(1000))
     count = StreamCount(lambda: next(counters))
     count.backlog(0.0, RTT, 8, True)
-    send(count, each, 2.5e6, 0.0, 10.5, limit=8)
+    send(count, each=each, link=2.5e6, start=0.0, seconds=10.5, limit=8)
     assert count.wanted == expected

@@ -1,6 +1,7 @@
 """The upload queue: the next requester and chunk, and the number of chunks in flight."""
 
 from collections import Counter
+from collections.abc import Iterable
 from random import Random
 
 import pytest
@@ -17,7 +18,7 @@ MIB = 2**20
 A, B, C = peer(1), peer(2), peer(3)
 
 
-def requester(who: PeerId, *indices: int, rank: int = 1, length: int = CHUNK) -> Requester:
+def requester(who: PeerId, *, indices: Iterable[int] = (), rank: int = 1, length: int = CHUNK) -> Requester:
     free = TokenBucket(None, 0.0)
     return Requester(who, free, free, queue=[Wanted(1, ROOT, index, length, rank) for index in indices])
 
@@ -43,14 +44,14 @@ def serve(queue: UploadQueue, requesters: list[Requester], count: int) -> list[t
 
 
 def test_least_sent_chunk_breaks_ties_between_requesters() -> None:
-    a, b, c = requester(A, 0, 1, 2), requester(B, 0, 1, 2), requester(C, 0, 1, 2)
+    a, b, c = (requester(who, indices=[0, 1, 2]) for who in (A, B, C))
     chunks = [index for _, index in serve(a_queue(), [a, b, c], 9)]
     assert [sorted(chunks[start : start + 3]) for start in (0, 3, 6)] == [[0, 1, 2]] * 3
 
 
 def test_ties_are_broken_randomly() -> None:
     runs = [
-        serve(a_queue(seed), [requester(A, 0), requester(B, 0), requester(C, 0)], 1) for seed in range(300)
+        serve(a_queue(seed), [requester(who, indices=[0]) for who in (A, B, C)], 1) for seed in range(300)
     ]
     first = Counter(run[0][0] for run in runs)
     assert all(70 <= first[who] <= 130 for who in (A, B, C))
@@ -58,20 +59,20 @@ def test_ties_are_broken_randomly() -> None:
 
 def test_rare_chunk_advantage_is_at_most_one_chunk() -> None:
     queue = a_queue()
-    a, b = requester(A, *range(32)), requester(B, *[0] * 32)
+    a, b = requester(A, indices=range(32)), requester(B, indices=[0] * 32)
     for _ in range(40):
         serve(queue, [a, b], 1)
         assert abs(a.virtual_time - b.virtual_time) <= CHUNK
 
 
 def test_weights_hold_although_rare_chunks_go_first() -> None:
-    a, b = requester(A, *[0] * 60), requester(B, *range(60))
+    a, b = requester(A, indices=[0] * 60), requester(B, indices=range(60))
     given = Counter(who for who, _ in serve(a_queue(weights={A: 2.0}), [a, b], 60))
     assert 39 <= given[A] <= 41
 
 
 def test_only_chunks_of_the_same_content_are_compared() -> None:
-    a = requester(A, 3, 3)
+    a = requester(A, indices=[3, 3])
     # another, larger artifact: this index does not exist in the first
     a.queue.append(Wanted(2, b"s" * 32, 900, CHUNK, 1))
     assert serve(a_queue(), [a], 2) == [(A, 3), (A, 3)]
@@ -82,7 +83,7 @@ def test_only_chunks_of_the_same_content_are_compared() -> None:
 
 def test_checkpoint_upload_is_exclusive_and_never_waits() -> None:
     queue = a_queue()
-    games, model = requester(A, 0, 1), requester(B, 0, rank=0)
+    games, model = requester(A, indices=[0, 1]), requester(B, indices=[0], rank=0)
     one, wanted = queue.take([games], 0.0) or pytest.fail("nobody is served")
     queue.granted(one, [wanted], None, 0.0)
     one, wanted = queue.take([games, model], 0.1) or pytest.fail("it waits for games")
@@ -101,8 +102,8 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
     readers: int, of_models: int, of_games: int
 ) -> None:
     queue, now, sent = a_queue(), 0.0, Counter[int]()
-    model = requester(A, 0, rank=0, length=of_models)
-    games = [requester(peer(10 + number), 0, length=of_games) for number in range(readers)]
+    model = requester(A, indices=[0], rank=0, length=of_models)
+    games = [requester(peer(10 + number), indices=[0], length=of_games) for number in range(readers)]
     began = 0.0
     while now < 300.0:
         one, wanted = queue.take([model, *games], now) or pytest.fail("the uplink is idle")
@@ -119,7 +120,7 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
 
 def test_backup_copy_gets_a_ninth_beside_its_holder_s_own_downloads() -> None:
     queue, now, sent = a_queue(), 0.0, Counter[bool]()
-    holder = requester(A, 0)
+    holder = requester(A, indices=[0])
     holder.queue.append(Wanted(2, ROOT, 0, CHUNK, 1, is_backup=True))
     while now < 100.0:
         _, wanted = queue.take([holder], now) or pytest.fail("the uplink is idle")

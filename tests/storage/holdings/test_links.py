@@ -29,7 +29,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     monkeypatch.setattr(in_place, "_READER_SECONDS", 0.0)
     monkeypatch.setattr(links, "_GRACE_SECONDS", 1e9)
     with Store.open(tmp_path / "data", min_free_bytes=0) as opened:
-        follow(opened, 1)
+        follow(opened, sequences=[1])
         yield opened
 
 
@@ -59,7 +59,7 @@ def test_open_reader_keeps_its_name_and_meets_no_later_journal(store: Store, lin
     monkeypatch.setattr(links, "_GRACE_SECONDS", 0.0)
     name = link.resolve()
     with closing(sqlite3.connect(link)) as old:
-        follow(store, 2, 3, 4)
+        follow(store, sequences=[2, 3, 4])
         with closing(sqlite3.connect(link, isolation_level=None)) as new:
             new.executescript("PRAGMA journal_mode=WAL; DELETE FROM games")
             assert old.execute(COUNT).fetchone() == (1,)
@@ -68,14 +68,14 @@ def test_open_reader_keeps_its_name_and_meets_no_later_journal(store: Store, lin
 
 def test_names_block_no_spare_and_no_update_in_place(store: Store, link: Path, method: str) -> None:
     first = os.open(link, os.O_PATH)  # It keeps the inode's number from being reused.
-    follow(store, 2, 3)
+    follow(store, sequences=[2, 3])
     assert os.path.samestat(os.fstat(first), link.stat()) and link.samefile(replica(store.data))
     os.close(first)
 
 
 def test_name_stays_a_whole_file_while_its_spare_is_overwritten(store: Store, link: Path) -> None:
     name = link.resolve()
-    follow(store, 2)
+    follow(store, sequences=[2])
     download(store, 3)
     assert not name.is_symlink() and name.read_bytes() == DATA[2]
 
@@ -84,7 +84,7 @@ def test_path_that_was_resolved_once_follows_and_names_are_reused(store: Store, 
     monkeypatch.setattr(links, "_GRACE_SECONDS", 0.0)
     name = link.resolve()
     for sequence in 2, 3, 4:
-        follow(store, sequence)
+        follow(store, sequences=[sequence])
         store.release_reserve_if_short()
         assert ask(name) == sequence
     assert len(list(link.parent.glob("*/selfplay.db"))) == 2
@@ -94,19 +94,19 @@ def test_name_whose_readers_are_unknown_is_never_reused(store: Store, link: Path
     monkeypatch.setattr(links, "_GRACE_SECONDS", 0.0)
     monkeypatch.setattr(links, "has_opener", lambda _: None)
     name = link.resolve()
-    follow(store, 2, 3)
+    follow(store, sequences=[2, 3])
     assert not name.parent.exists() and ask(link) == 3
 
 
 @pytest.mark.parametrize("grace", [0.0, 1e9])
 def test_names_cause_no_hashing_after_a_restart(store: Store, link: Path, monkeypatch, grace: float) -> None:
     monkeypatch.setattr(links, "_GRACE_SECONDS", grace)
-    follow(store, 2)
+    follow(store, sequences=[2])
     assert store._spares.release_names(version(2).key, at_once=True)
     store.close()
     with Store.open(store.data) as again:
         assert again._spares.idle()[0].hashed and again._holdings.table.version(version(2)).hashed
-        follow(again, 3)
+        follow(again, sequences=[3])
     assert ask(link) == 3
 
 
@@ -201,7 +201,7 @@ def test_earlier_damaged_copy_makes_room_for_the_next_repair(store: Store, link:
     for sequence in 2, 3:
         ask(link, WRITE)
         assert not store.verify(version(sequence - 1), 100 * MIB)
-        follow(store, sequence)
+        follow(store, sequences=[sequence])
 
 
 def test_names_go_with_the_replica(store: Store, link: Path) -> None:
@@ -224,7 +224,7 @@ def test_without_hard_links_the_link_leads_to_the_replica(store: Store, monkeypa
 
     monkeypatch.setattr(os, "link", refuse)
     link = store.link_target(version(1))
-    follow(store, 2)
+    follow(store, sequences=[2])
     assert link.resolve() == replica(store.data) and caplog.text.count("no link can be made") == 1
 
 

@@ -51,17 +51,17 @@ def reserved(store: Store) -> list[str]:
 @pytest.mark.parametrize("has_reader", [False, True])
 def test_backup_copy_is_one_file(store: Store, has_reader: bool) -> None:
     store.reserve = lambda record, real=store.reserve: real(record, is_backup=True)
-    follow(store, 1)
+    follow(store, sequences=[1])
     inode = replica(store.data).stat().st_ino
     with (replica(store.data) if has_reader else Path(__file__)).open("rb"):
-        follow(store, 2)
+        follow(store, sequences=[2])
     store.build_spares()
     assert reserved(store) == [] and store.stored(lambda _: True) == (0, len(DATA[2]), 0)
     assert (replica(store.data).stat().st_ino != inode) == has_reader
 
 
 def test_spare_goes_after_an_hour_without_a_version(store: Store, monkeypatch) -> None:
-    follow(store, 1, 2)
+    follow(store, sequences=[1, 2])
     for seconds, left in (3000, len(DATA[1])), (3600, 0):
         monkeypatch.setattr(spares, "monotonic", lambda seconds=seconds: monotonic() + seconds)
         store._spares.expire()
@@ -70,7 +70,7 @@ def test_spare_goes_after_an_hour_without_a_version(store: Store, monkeypatch) -
 
 
 def test_unfinished_download_does_not_expire(store: Store, monkeypatch) -> None:
-    follow(store, 1)
+    follow(store, sequences=[1])
     store.abandon(download(store, 2).root, keep=True)
     monkeypatch.setattr(spares, "IDLE_SECONDS", 0.0)
     store._spares.expire()
@@ -78,25 +78,25 @@ def test_unfinished_download_does_not_expire(store: Store, monkeypatch) -> None:
 
 
 def test_spare_gives_way_to_the_users_files_and_is_not_built_again(store: Store, disk: Disk) -> None:
-    follow(store, 1, 2)
+    follow(store, sequences=[1, 2])
     store.release_reserve_if_short()
     assert reserved(store) == [".part"] and not store.unfinished()
     disk.users = 68 * MIB
     store.release_reserve_if_short()
     assert reserved(store) == []
-    follow(store, 3)
+    follow(store, sequences=[3])
     store.build_spares()
     assert ".part" not in reserved(store)
 
 
 def follow_beside_a_reader(store: Store, sequence: int) -> None:
     with replica(store.data).open("rb"):
-        follow(store, sequence)
+        follow(store, sequences=[sequence])
         store.release_reserve_if_short()
 
 
 def test_readers_cost_one_copy_on_a_disk_without_surplus(store: Store, disk: Disk) -> None:
-    follow(store, 1)
+    follow(store, sequences=[1])
     disk.users = 68 * MIB
     with open_fd(replica(store.data), os.O_PATH) as first:  # It keeps the inode's number from being reused.
         follow_beside_a_reader(store, 2)
@@ -106,7 +106,7 @@ def test_readers_cost_one_copy_on_a_disk_without_surplus(store: Store, disk: Dis
 
 @pytest.mark.parametrize("cause", ["no more readers", "the floor"])
 def test_spare_for_readers_gives_way(store: Store, disk: Disk, monkeypatch, cause: str) -> None:
-    follow(store, 1)
+    follow(store, sequences=[1])
     disk.users = 68 * MIB
     follow_beside_a_reader(store, 2)
     assert reserved(store) == [".part"]
@@ -122,7 +122,7 @@ def test_spare_for_readers_gives_way(store: Store, disk: Disk, monkeypatch, caus
 def test_delta_base_gives_way(store: Store, disk: Disk, monkeypatch, needed_by: str) -> None:
     monkeypatch.setattr(receiving, "IN_PLACE_FROM", 0)
     monkeypatch.setattr(reserve, "SPARE_FROM", 0)
-    follow(store, 1, 2)
+    follow(store, sequences=[1, 2])
     assert reserved(store) == [".undo"] and 0 < store.stored(lambda _: False).reserve_bytes < MIB
     disk.users = 99 * MIB
     if needed_by == "a model":

@@ -61,10 +61,10 @@ def test_disk_that_the_second_copy_stopped_resumes_below_the_upper_limit():
         node.m.rules.on_disk_measured(DiskUse(percent * 10**8, (100 - percent) * 10**8), now)
         return node.m.rules.fits("games", 0)
 
-    assert not receives_at(73, 0.0) and not receives_at(66, 0.0)
+    assert not receives_at(percent=73, now=0.0) and not receives_at(percent=66, now=0.0)
     node.cores["here"].extracted(node.begin(), node.extract(), 0.0)
-    assert not receives_at(73, 1.0) and receives_at(66, 30.0)
-    assert not receives_at(73, 200.0) and not receives_at(66, 230.0)
+    assert not receives_at(percent=73, now=1.0) and receives_at(percent=66, now=30.0)
+    assert not receives_at(percent=73, now=200.0) and not receives_at(percent=66, now=230.0)
 
 
 def test_disk_with_room_keeps_whole_versions():

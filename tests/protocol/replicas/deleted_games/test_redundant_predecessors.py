@@ -22,7 +22,7 @@ class Holder(Node):
         self.m.endings.is_expired_earlier_file = lambda record: record.sequence <= self.expired_up_to
         self.games: dict[Record, set[int]] = {}
 
-    def add(self, *games: int, **life: int) -> Record:
+    def add(self, *, games: list[int], **life: int) -> Record:
         metadata = {JSONL_EPOCH: str(len(self.games) + 1)}
         record = self.hold("g.jsonl", "games", metadata=metadata, keep=True, **life)
         self.games[record] = set(games)
@@ -50,9 +50,9 @@ class Holder(Node):
 def test_rotations_cost_linear_work_and_end_with_the_lifetime() -> None:
     holder = Holder()
     for number in range(200):
-        holder.add(number)
+        holder.add(games=[number])
     assert holder.compare() <= 11 * 200 and holder.compare() == 0
-    holder.add(198, 200)
+    holder.add(games=[198, 200])
     assert holder.compare() < 50
     assert set(range(1, 202)) - set(holder.held()) == {199}, "the new version has its games"
     holder.expired_up_to = 197
@@ -62,8 +62,8 @@ def test_rotations_cost_linear_work_and_end_with_the_lifetime() -> None:
 
 def test_claimed_predecessor_is_not_read_until_it_could_go() -> None:
     holder = Holder()
-    first = holder.add(1)
-    holder.add(1, 2)
+    first = holder.add(games=[1])
+    holder.add(games=[1, 2])
     holder.versions.retain(first)
     assert holder.compare() == 0
     holder.versions.release(first)
@@ -72,9 +72,9 @@ def test_claimed_predecessor_is_not_read_until_it_could_go() -> None:
 
 def test_games_are_not_left_to_a_version_that_gc_is_to_remove() -> None:
     holder = Holder()
-    holder.add(1, 2)
-    holder.add(2)
-    holder.add(3, since=1)
+    holder.add(games=[1, 2])
+    holder.add(games=[2])
+    holder.add(games=[3], since=1)
     holder.compare()
     assert holder.held() == [1, 2, 3]
 
@@ -86,8 +86,8 @@ def test_games_are_not_left_to_a_version_that_gc_is_to_remove() -> None:
 )
 def test_predecessor_goes_only_for_a_twin_that_lasts(terms: dict, is_withdrawn: bool, stays: bool) -> None:
     holder = Holder()
-    first = holder.add(1)
-    holder.add(2)
+    first = holder.add(games=[1])
+    holder.add(games=[2])
     twin = holder.hold("g.jsonl.1", "games", metadata=first.metadata, root=first.root, **terms)
     if is_withdrawn:
         holder.withdraw(twin)

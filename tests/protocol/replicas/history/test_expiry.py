@@ -12,7 +12,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, RemoveCopy
 from ringgossip.protocol.settings import RuleSettings, rules_of
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, long_world_of, told
+from tests.helpers.cores import KB, core, give_input, long_world_of, told
 from tests.helpers.manual import TEXTS
 
 DAY = 86400
@@ -53,7 +53,7 @@ def state(world, index, key=KEY):
 
 
 def pin(world, index, key=KEY, pinned=True):
-    world.nodes[index].give(3, 0, core(world, index).pin, 0, key, pinned)
+    give_input(world.nodes[index], core(world, index).pin, ticket=0, key=key, pinned=pinned)
     world.run(3.0)
 
 
@@ -217,7 +217,7 @@ def test_scan_does_not_revive_expired_content_but_publish_does():
     record = core(world, 0).machines.catalog.get(KEY)
     world.run(310.0)
     same = ("games", "g.db", record.size, record.chunk_size, record.root, record.metadata)
-    world.nodes[0].give(3, 0, core(world, 0).publish, Draft(98, *same, revive=False))
+    give_input(world.nodes[0], core(world, 0).publish, Draft(98, *same, revive=False))
     world.run(5.0)
     assert state(world, 1) == "expired"
     world.publish(0, "games", "g.db", size=100 * KB, same_as="g.db")
@@ -234,7 +234,7 @@ def test_rule_added_later_reaches_what_was_published_before():
     rules = replace(
         core(world, 0).machines.rules.settings, retention=(RetentionRule(kind="games", seconds=200),)
     )
-    world.nodes[0].give(3, 0, core(world, 0).change_rules, rules)
+    give_input(world.nodes[0], core(world, 0).change_rules, rules)
     world.run(90.0)
     after = core(world, 1).machines.catalog.get(KEY)
     assert (after.sequence, after.stamp, after.root) == (2, before.stamp, before.root)

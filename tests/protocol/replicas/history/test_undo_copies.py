@@ -12,7 +12,7 @@ from ringgossip.protocol.replicas.history.undo_copies import WEEK
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, drain, long_world_of, publish_with, request
+from tests.helpers.cores import KB, core, drain, give_input, long_world_of, publish_with, request
 
 TAKES = RuleSettings(want=("models",), copies=1)
 TRAINER, PLAYER, OTHER = 0, 1, 2
@@ -33,7 +33,7 @@ def save(world, name, **terms):
 def rotate(world, *records):
     for record in records:
         end = Life(expired=True, series=record.series)
-        world.nodes[TRAINER].give(3, 0, core(world, TRAINER).expire, record, end)
+        give_input(world.nodes[TRAINER], core(world, TRAINER).expire, record, end)
     world.run(5.0)
 
 
@@ -52,7 +52,7 @@ def held(world, index=PLAYER):
 def let_pass(world, seconds, *nodes):
     for node in nodes or world.nodes:
         node.clock.wall_offset += seconds
-        node.give(3, 0, node.core.clock_read, node.clock.wall())
+        give_input(node, node.core.clock_read, node.clock.wall())
     world.crash(PLAYER)
     world.restart(PLAYER)
     world.run(130.0)
@@ -105,7 +105,7 @@ def test_amendment_is_no_step():
     world = cluster()
     key = save(world, "best").key
     save(world, "best")
-    world.nodes[TRAINER].give(3, 0, core(world, TRAINER).pin, 0, key, True)
+    give_input(world.nodes[TRAINER], core(world, TRAINER).pin, ticket=0, key=key, pinned=True)
     world.run(5.0)
     assert held(world) == ["best@1", "best@3"]
 
@@ -179,7 +179,7 @@ def test_lifetime_ends_them_too():
 )
 def test_copies_go_when_the_disk_is_short(free, expected):
     world = take_both_steps(cluster())
-    world.nodes[PLAYER].give(3, 0, core(world, PLAYER).disk_changed, DiskUse(10**11, free))
+    give_input(world.nodes[PLAYER], core(world, PLAYER).disk_changed, DiskUse(10**11, free))
     world.run(1.0 if free == 10**9 else 31.0)
     assert held(world) == expected
 
@@ -218,7 +218,7 @@ def test_copies_are_neither_repaired_nor_handed_over_and_fail_no_drain():
     take_both_steps(world)
     world.restart(OTHER)
     world.run(120.0)
-    assert drain(world, PLAYER, 30.0).below == ()
+    assert drain(world, PLAYER, seconds=30.0).below == ()
     assert held(world) == WITH_UNDO and held(world, OTHER) == WITHOUT_UNDO
 
 

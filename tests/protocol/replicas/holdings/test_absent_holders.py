@@ -1,7 +1,6 @@
 """Repair waits for an absent holder while the data is safe, and for no other purpose."""
 
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -13,7 +12,7 @@ from ringgossip.protocol.replicas.holdings.absent_holders import max_awaited
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import ABSENT_KEY_BYTES, AbsentHolder
-from tests.helpers.cores import KB, act, core, drain, holders, long_world_of, told
+from tests.helpers.cores import KB, act, core, drain, give_input, holders, long_world_of, told
 
 pytestmark = pytest.mark.slow
 
@@ -129,7 +128,7 @@ def test_backup_that_has_long_stopped_following_is_no_safety(monkeypatch) -> Non
 def test_holder_that_will_not_return_is_not_awaited(why) -> None:
     world = fleet(ephemeral=why == "ephemeral")
     if why == "drained":
-        drain(world, TRAINER, 10.0)
+        drain(world, TRAINER, seconds=10.0)
     world.leave(TRAINER)
     world.run(40.0)
     if why == "retired":
@@ -171,7 +170,7 @@ def test_drain_does_not_count_an_awaited_copy() -> None:
     world = fleet()
     world.leave(backups(world)[0])
     world.run(5.0)
-    assert not drain(world, AUTHOR, 20.0).below
+    assert not drain(world, AUTHOR, seconds=20.0).below
     assert len(backups(world)) == 3
 
 
@@ -180,7 +179,7 @@ def test_caller_that_waits_for_copies_gets_a_successor_at_once() -> None:
     world.leave(backups(world)[0])
     world.run(5.0)
     author = core(world, AUTHOR)
-    world.nodes[AUTHOR].give(3, 0, author.need_copies, author.query.record(KEY), 3, {})
+    give_input(world.nodes[AUTHOR], author.need_copies, author.query.record(KEY), copies=3, tried={})
     world.run(5.0)
     assert len(backups(world)) == 3
 
@@ -190,7 +189,7 @@ def test_lowering_the_key_ends_a_wait() -> None:
     world.leave(backups(world)[0])
     world.run(20.0)
     for node in (node for node in world.nodes if node.running):
-        node.give(3, 0, node.core.change_rules, replace(world.specs[0].rules, repair_after_seconds=10))
+        give_input(node, node.core.change_rules, replace(world.specs[0].rules, repair_after_seconds=10))
     world.run(5.0)
     assert len(backups(world)) == 3
 
@@ -209,8 +208,13 @@ def test_status_and_explain_name_the_awaited_holder() -> None:
 @pytest.mark.parametrize(("is_last", "copies"), [(False, 2), (True, 3)])
 def test_stop_with_a_full_drain_is_awaited_unless_it_is_the_last(is_last, copies) -> None:
     world = fleet()
-    world.nodes[TRAINER].give(
-        3, 0, partial(core(world, TRAINER).drain, is_stop=True, is_last=is_last), 1, 45.0
+    give_input(
+        world.nodes[TRAINER],
+        core(world, TRAINER).drain,
+        ticket=1,
+        seconds=45.0,
+        is_stop=True,
+        is_last=is_last,
     )
     world.run(5.0)
     world.leave(TRAINER)

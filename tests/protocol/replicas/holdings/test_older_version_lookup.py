@@ -19,12 +19,12 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Records, VersionsWanted
 from tests.helpers.artifacts import Origin, manifest_of
-from tests.helpers.cores import KB, act, core, request, told, world_of
+from tests.helpers.cores import KB, act, core, give_input, request, told, world_of
 
 KEY = ArtifactKey("models", "n0", "best.pth")
 
 
-def cluster(*wants: bool, **more: Any) -> World:
+def cluster(*, wants: list[bool], **more: Any) -> World:
     """Start n0, the author, and a peer for each of `wants`: whether it takes models by itself."""
     rules = [RuleSettings(want=("models",) if want else (), copies=0) for want in (False, *wants)]
     return world_of(*(PeerSpec(f"n{index}", rules=one, **more) for index, one in enumerate(rules)))
@@ -83,7 +83,7 @@ def restart(world: World, index: int) -> None:
 
 
 def test_holders_keep_the_last_versions_across_a_restart_and_the_author_keeps_none() -> None:
-    world = cluster(True)
+    world = cluster(wants=[True])
     publish(world, 5)
     assert (on_disk(world, 0), on_disk(world, 1)) == ([5], [3, 4, 5])
     restart(world, 1)
@@ -95,7 +95,7 @@ def test_holders_keep_the_last_versions_across_a_restart_and_the_author_keeps_no
 
 
 def test_a_peer_that_missed_versions_finds_them_without_changing_its_catalog() -> None:
-    world = cluster(True, True)
+    world = cluster(wants=[True, True])
     world.crash(2)
     publish(world, 4)
     world.restart(2)
@@ -109,7 +109,7 @@ def test_a_peer_that_missed_versions_finds_them_without_changing_its_catalog() -
 
 
 def test_versions_of_a_dead_holder_are_not_listed() -> None:
-    world = cluster(True, False)
+    world = cluster(wants=[True, False])
     publish(world, 3)
     assert list(listed(world, 2)) == [3, 2, 1]
     world.crash(1)
@@ -118,7 +118,7 @@ def test_versions_of_a_dead_holder_are_not_listed() -> None:
 
 
 def test_a_fetched_version_stays_beside_the_newest_until_its_lease_ends() -> None:
-    world = cluster(True, True)
+    world = cluster(wants=[True, True])
     world.crash(2)
     publish(world, 3)
     world.restart(2)
@@ -134,31 +134,31 @@ def test_a_fetched_version_stays_beside_the_newest_until_its_lease_ends() -> Non
 
 
 def test_a_fetch_goes_ahead_of_the_newest_version_which_follows() -> None:
-    world = cluster(True, True, down=1e6)
+    world = cluster(wants=[True, True], down=1e6)
     world.crash(2)
     publish(world, 2)
     world.restart(2)
     world.run(20.0)
     publish(world, 1, size=40_000 * KB, pause=3.0)
     assert core(world, 2).machines.transfer.pulls()
-    fetch(world, 2, version(world, 2, 1))
+    fetch(world, 2, version(world, 2, sequence=1))
     assert on_disk(world, 2) == [1, 2]
     world.run(90.0)
     assert on_disk(world, 2) == [1, 2, 3]
 
 
 def test_a_peer_that_takes_no_models_fetches_only_the_requested_version() -> None:
-    world = cluster(True, False)
+    world = cluster(wants=[True, False])
     publish(world, 3)
-    fetch(world, 2, version(world, 2, 1))
+    fetch(world, 2, version(world, 2, sequence=1))
     world.run(30.0)
     assert on_disk(world, 2) == [1]
 
 
 def test_history_ends_at_a_withdrawal_also_for_a_peer_that_never_saw_it() -> None:
-    world = cluster(True, False, False)
+    world = cluster(wants=[True, False, False])
     publish(world, 2)
-    fetch(world, 2, version(world, 2, 2))
+    fetch(world, 2, version(world, 2, sequence=2))
     for index in (1, 2, 3):
         world.crash(index)
     world.withdraw(0, "models", KEY.name)
@@ -173,13 +173,13 @@ def test_history_ends_at_a_withdrawal_also_for_a_peer_that_never_saw_it() -> Non
 
 
 def test_a_record_with_a_false_signature_is_refused() -> None:
-    world = cluster(True, False)
+    world = cluster(wants=[True, False])
     world.crash(2)
     publish(world, 2)
     world.restart(2)
     world.run(20.0)
     holder, late = core(world, 1), core(world, 2)
-    forged = replace(version(world, 1, 1), signature=bytes(64))
+    forged = replace(version(world, 1, sequence=1), signature=bytes(64))
     with MonkeyPatch.context() as patch:
         for peer in (holder, core(world, 0)):
             patch.setattr(
@@ -193,10 +193,10 @@ def test_a_record_with_a_false_signature_is_refused() -> None:
 
 
 def test_a_request_for_unknown_versions_gets_no_reply() -> None:
-    world = cluster(True)
+    world = cluster(wants=[True])
     publish(world, 1)
     unknown = entry_of(Origin().record(manifest_of(2, "unknown")))
-    wrong_root = entry_of(version(world, 1, 1))[:40] + bytes(32)
+    wrong_root = entry_of(version(world, 1, sequence=1))[:40] + bytes(32)
     assert (
         core(world, 1).machines.older_versions.on_versions_wanted(
             VersionsWanted(unknown + wrong_root), core(world, 0).me
@@ -207,7 +207,7 @@ def test_a_request_for_unknown_versions_gets_no_reply() -> None:
 
 @pytest.mark.slow
 def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
-    world = cluster(True, False)
+    world = cluster(wants=[True, False])
     publish(world, 30, pause=1.0)
     assert len(core(world, 2).machines.older_records._cache[KEY]) <= 5
     monkeypatch.setattr(older_records, "MAX_CACHED", 8)
@@ -218,20 +218,19 @@ def test_the_cache_of_records_is_bounded(monkeypatch: MonkeyPatch) -> None:
 
 
 def test_a_pin_by_the_author_does_not_push_a_version_out_of_the_history() -> None:
-    world = cluster(True)
+    world = cluster(wants=[True])
     publish(world, 3)
-    world.nodes[0].give(3, 0, core(world, 0).pin, 900, KEY, True)
+    give_input(world.nodes[0], core(world, 0).pin, ticket=900, key=KEY, pinned=True)
     world.run(8.0)
     assert on_disk(world, 1) == [1, 2, 4]
 
 
 def test_expiry_removes_the_history_too() -> None:
-    world = cluster(True)
+    world = cluster(wants=[True])
     publish(world, 3)
     author = core(world, 0)
-    world.nodes[0].give(
-        3,
-        0,
+    give_input(
+        world.nodes[0],
         lambda now: finish(
             author.machines, author.machines.authorship.withdraw(900, KEY, now, Life(expired=True)), now
         ),
@@ -252,30 +251,30 @@ def roll_back(world: World, index: int, sequence: int) -> Record:
 
 
 def test_a_rollback_is_served_by_a_holder_that_cannot_complete_it() -> None:
-    world = cluster(True, False, False)
+    world = cluster(wants=[True, False, False])
     publish(world, 2)
     holder = core(world, 1)
-    world.nodes[1].give(
-        3, 0, holder.change_rules, replace(holder.machines.rules.settings, receive=(), want=())
+    give_input(
+        world.nodes[1], holder.change_rules, replace(holder.machines.rules.settings, receive=(), want=())
     )
     world.run(5.0)
-    record = roll_back(world, 2, 1)
+    record = roll_back(world, 2, sequence=1)
     world.run(30.0)
     assert core(world, 2).machines.inventory.holds(record) and not holder.machines.inventory.holds(record)
 
 
 def test_a_rollback_is_not_lost_while_its_first_copy_is_being_made() -> None:
-    world = cluster(True, False, down=1e6)
+    world = cluster(wants=[True, False], down=1e6)
     world.crash(2)
     publish(world, 1, size=20_000 * KB, pause=40.0)
     publish(world, 1)
     world.restart(2)
     world.run(20.0)
     holder = core(world, 1)
-    world.nodes[1].give(
-        3, 0, holder.change_rules, replace(holder.machines.rules.settings, receive=(), want=())
+    give_input(
+        world.nodes[1], holder.change_rules, replace(holder.machines.rules.settings, receive=(), want=())
     )
-    record = roll_back(world, 2, 1)
+    record = roll_back(world, 2, sequence=1)
     world.run(60.0)
     assert core(world, 2).machines.inventory.holds(record)
     assert not any(told(world, index, event) for index in range(3) for event in (ArtifactLost, VersionLost))
@@ -286,7 +285,7 @@ def test_an_author_on_a_shared_disk_gets_its_own_rollback() -> None:
     groups = {"n0": "nfs", "n1": None, "n2": "nfs"}
     world = world_of(*(PeerSpec(name, rules=rules, storage_group=group) for name, group in groups.items()))
     publish(world, 2)
-    record = roll_back(world, 0, 1)
+    record = roll_back(world, 0, sequence=1)
     world.run(60.0)
     assert core(world, 0).machines.inventory.holds(record)
     shown = core(world, 2).machines.shared_storage.shared_copy(KEY)

@@ -15,7 +15,7 @@ from ringgossip.protocol.replicas.holdings.shared_storage import Shown
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import PlaceWanted
-from tests.helpers.cores import KB, core, holders, sync, told, world_of
+from tests.helpers.cores import KB, core, give_input, holders, sync, told, world_of
 from tests.helpers.facts import says
 
 ALL = RuleSettings(want=tuple(KINDS), copies=2)
@@ -74,7 +74,7 @@ def test_explain_counts_copies_per_disk() -> None:
     for index in (1, 2):  # the operator declares that both folders are on one disk
         peer = core(world, index)
         shared = replace(peer.machines.rules.facts(), storage_group="a")
-        world.nodes[index].give(3, 0, peer.change_facts, shared)
+        give_input(world.nodes[index], peer.change_facts, shared)
     world.run(5.0)
     record = core(world, 0).machines.catalog.get(KEY)
     assert record is not None and core(world, 0).machines.copy_counts.count(record) == 1
@@ -133,8 +133,8 @@ def test_damaged_file_is_downloaded_instead_of_shown() -> None:
 def claim(world: World, index: int, group: str = "a") -> None:
     """Configure a node with a storage group whose disk it cannot read."""
     peer = core(world, index)
-    world.nodes[index].give(
-        3, 0, peer.change_facts, replace(peer.machines.rules.facts(), storage_group=group)
+    give_input(
+        world.nodes[index], peer.change_facts, replace(peer.machines.rules.facts(), storage_group=group)
     )
     world.run(3.0)
 
@@ -265,7 +265,7 @@ def test_file_is_not_shown_if_the_node_leaves_its_group_during_the_check() -> No
     checks = delay_checks(world, 2)
     publish(world, by=1)
     peer = core(world, 2)
-    world.nodes[2].give(3, 0, peer.change_facts, replace(peer.machines.rules.facts(), storage_group=None))
+    give_input(world.nodes[2], peer.change_facts, replace(peer.machines.rules.facts(), storage_group=None))
     world.run(0.1)
     (finish,) = checks
     finish()

@@ -1,13 +1,11 @@
 """Unsent versions: their age, and how long a stop waits for them."""
 
-from functools import partial
-
 import pytest
 
 from ringgossip.protocol.requests.answers import DrainReport
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, holders, quiet, world_of
+from tests.helpers.cores import KB, core, give_input, holders, quiet, world_of
 
 TICKET = 10**6
 
@@ -18,7 +16,7 @@ def lag(world: World, index: int) -> float:
 
 
 def begin_stop(world: World, index: int) -> None:
-    world.nodes[index].give(3, 0, partial(core(world, index).drain, is_stop=True, is_brief=True), TICKET, 8.0)
+    give_input(world.nodes[index], core(world, index).drain, TICKET, seconds=8.0, is_stop=True, is_brief=True)
 
 
 def stopped(world: World, index: int) -> DrainReport:

@@ -38,9 +38,9 @@ def earlier_file(*specs, offline=()):
     for name in offline:
         world.crash(index_of(world, name))
     world.run(90.0)
-    first = publish_with(world, 0, "games", "g.db", 100)
+    first = publish_with(world, 0, "games", "g.db", games=100)
     world.run(SETTLED)
-    publish_with(world, 0, "games", "g.db", 200, begun_again=True)
+    publish_with(world, 0, "games", "g.db", games=200, begun_again=True)
     world.run(SETTLED)
     return world, first
 

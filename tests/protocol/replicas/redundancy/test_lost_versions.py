@@ -10,7 +10,7 @@ from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.views import ArtifactView
 from ringgossip.simulation.world import PeerSpec, World
-from tests.helpers.cores import KB, core, drain, holders, long_world_of, rows, sync, told
+from tests.helpers.cores import KB, core, drain, give_input, holders, long_world_of, rows, sync, told
 
 KEY = ArtifactKey("games", "worker", "games.db")
 TAKER = RuleSettings(want=("games",), copies=0)
@@ -40,7 +40,7 @@ def died_in_transfer(
     world.run(30.0)
     publish(world)
     if withdraw:
-        world.nodes[WORKER].give(3, 0, core(world, WORKER).withdraw, 99, KEY)
+        give_input(world.nodes[WORKER], core(world, WORKER).withdraw, ticket=99, key=KEY)
         world.run(2.0)
     publish(world, 30_000 * KB)
     world.crash(WORKER)
@@ -99,7 +99,7 @@ def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder
     assert view(world, KEEPER).holders == ()  # of version 2, which only the dead worker has
     held = spec.machines.versions.visible(KEY)
     world.nodes[KEEPER].disk.holdings.clear()
-    world.nodes[KEEPER].give(3, 0, spec.copy_lost, held, "deleted")
+    give_input(world.nodes[KEEPER], spec.copy_lost, held, "deleted")
     world.run(20.0)
     assert view(world, KEEPER).lost
     world.restart(LATE)
@@ -172,7 +172,7 @@ def test_spots_do_not_inherit_games_that_a_persistent_node_holds() -> None:
 @pytest.mark.slow
 def test_drain_of_the_only_persistent_holder_still_uses_spots() -> None:
     world = archive()
-    assert drain(world, KEEPER, 20.0).copied == 1
+    assert drain(world, KEEPER, seconds=20.0).copied == 1
     assert holders(world, *KEY) & {"spot1", "spot2"}
 
 
@@ -185,6 +185,8 @@ def test_explicit_copies_still_reach_as_many_spots_as_are_needed() -> None:
     assert holders(world, *KEY) == {"worker", "keeper"}
     author, tried = core(world, WORKER), {}
     for _ in range(3):
-        world.nodes[WORKER].give(3, 0, author.need_copies, author.machines.catalog.get(KEY), 2, tried)
+        give_input(
+            world.nodes[WORKER], author.need_copies, author.machines.catalog.get(KEY), copies=2, tried=tried
+        )
         world.run(2.0)
     assert len(holders(world, *KEY)) == 3

@@ -1,7 +1,6 @@
 """Repair: write-through, re-replication, alarms for missing copies, and draining."""
 
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -18,6 +17,7 @@ from tests.helpers.cores import (
     act,
     core,
     drain,
+    give_input,
     holders,
     long_world_of,
     publish_with,
@@ -133,7 +133,7 @@ def test_drain_sends_most_endangered_first_over_slow_uplink() -> None:
     for quality in (0.1, 0.9, 0.5, 0.3):
         world.publish(0, "games", f"{quality}", size=3000 * KB, metadata={"quality": quality})
     world.run(0.5)
-    report = drain(world, 0, 40.0)
+    report = drain(world, 0, seconds=40.0)
     assert holders(world, "games", "vast-1", "0.9") == {"vast-1", "n1"}
     copies = {short.artifact.split("/")[-1]: short.copies for short in report.below}
     assert copies["0.9"] == 1, "two are wanted, but only one other node is there"
@@ -147,7 +147,7 @@ def test_drain_completes_when_all_attainable_copies_exist() -> None:
         world.publish(0, "npz", f"{number}.npz", size=100 * KB)
     world.run(1.0)
     core(world, 0).machines.rules.settings = RuleSettings(copies=1)
-    report = drain(world, 0, 30.0)
+    report = drain(world, 0, seconds=30.0)
     assert report.below == () and report.copied == 20
     assert report.duration < 5.0
     assert told(world, 0, DrainCompleted) == [DrainCompleted(20, ())]
@@ -158,7 +158,7 @@ def test_drain_without_peers_reports_missing_copies_immediately() -> None:
     world = long_world_of(*quiet(1, copies=1))
     world.publish(0, "games", "games.db")
     world.run(20.0)
-    report = drain(world, 0, 30.0)
+    report = drain(world, 0, seconds=30.0)
     assert report.duration < 0.1
     assert [short.artifact for short in report.below] == ["games/n0/games.db"]
 
@@ -169,8 +169,8 @@ def test_overlapping_drains_each_run_until_their_own_deadline() -> None:
     world.limit(0, up=100.0 * KB, down=None)
     world.publish(0, "games", "own.db", size=1000 * KB)
     world.run(0.5)
-    world.nodes[0].give(3, 0, core(world, 0).drain, 1000, 60.0)
-    assert [short.copies for short in drain(world, 0, 2.0).below] == [0]
+    give_input(world.nodes[0], core(world, 0).drain, ticket=1000, seconds=60.0)
+    assert [short.copies for short in drain(world, 0, seconds=2.0).below] == [0]
     assert core(world, 0).machines.placement.draining and not told(world, 0, DrainCompleted)
     world.run(20.0)
     assert [event.copied for event in told(world, 0, DrainCompleted)] == [1]
@@ -183,7 +183,7 @@ def test_draining_node_goes_on_receiving() -> None:
     world.publish(1, "games", "other.db", size=10 * KB)
     world.run(1.0)
     node = world.nodes[0]
-    node.give(3, 0, core(world, 0).drain, 1, 20.0)
+    give_input(node, core(world, 0).drain, ticket=1, seconds=20.0)
     report = sync(world, 1, data_type="games", targets=("vast-1",))
     assert rows(report)["other.db", "vast-1"] == "moved"
 
@@ -288,7 +288,7 @@ def test_drain_asks_each_refuser_once_per_round_and_ignores_unsolicited_refusals
         sum(map(len, declined)),
         Send(core(world, 0).machines.me, OfferAnswered(entry, "quota"), LINK),
     )
-    world.nodes[0].give(3, 0, core(world, 0).drain, 1, 9.0)
+    give_input(world.nodes[0], core(world, 0).drain, ticket=1, seconds=9.0)
     for _ in range(89):
         for index in (1, 2, 3):
             act(world, index, lambda m, now: [refusal])
@@ -307,14 +307,14 @@ def test_unattainable_second_copies_do_not_block_first_copies_in_drain(
         world.publish(0, "games", f"{number}.db", size=KB)
     world.run(1.0)
     del core(world, 1).machines.fetching.refusal
-    assert [short.copies for short in drain(world, 0, 5.0).below] == [1] * 30
+    assert [short.copies for short in drain(world, 0, seconds=5.0).below] == [1] * 30
 
 
 def test_open_drain_copies_versions_that_are_published_during_it() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), carrier="pieces")
     world.limit(0, up=100.0 * KB, down=None)
     node = world.nodes[0]
-    node.give(3, 0, partial(core(world, 0).drain, awaits_more=True), 1000, 60.0)
+    give_input(node, core(world, 0).drain, ticket=1000, seconds=60.0, awaits_more=True)
     world.run(1.0)
     assert core(world, 0).machines.placement.draining
     world.publish(0, "games", "own.db", size=300 * KB)
@@ -323,7 +323,7 @@ def test_open_drain_copies_versions_that_are_published_during_it() -> None:
     world.run(0.5)
     machines = core(world, 0).machines
     assert list(machines.serving._draining) == [one.root for one in machines.versions.all_visible()]
-    node.give(3, 0, core(world, 0).drain, 1000, 58.0)
+    give_input(node, core(world, 0).drain, ticket=1000, seconds=58.0)
     assert world.run_until(lambda: 1000 in node.answers, 20.0, 0.05) is not None
     assert [record.size for record in core(world, 1).machines.versions.all_visible()] == [400 * KB]
 
@@ -348,8 +348,8 @@ def only_holder_outside(zone: str, ephemeral: bool = False) -> World:
 )
 def test_drain_hands_over_the_last_copy_outside_the_zone(zone: str, ephemeral: bool, copied: int) -> None:
     world = only_holder_outside(zone, ephemeral)
-    assert drain(world, 1, 30.0).copied == 0
-    report = drain(world, 2, 30.0)
+    assert drain(world, 1, seconds=30.0).copied == 0
+    report = drain(world, 2, seconds=30.0)
     assert (report.copied, report.below) == (copied, ())
     assert report.duration <= 0.1 + 3.0 * copied
     assert ("late" in holders(world, "models", "author", "m")) == bool(copied)
@@ -358,6 +358,6 @@ def test_drain_hands_over_the_last_copy_outside_the_zone(zone: str, ephemeral: b
 def test_drain_does_not_wait_for_a_node_outside_that_declines() -> None:
     world = only_holder_outside("us")
     refuse_offers(world, 3)
-    report = drain(world, 2, 30.0)
+    report = drain(world, 2, seconds=30.0)
     assert (report.copied, report.below) == (0, ())
     assert report.duration <= 1.0

@@ -12,10 +12,9 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.storage.delivery.ledger import Entry
-from tests.helpers.cores import KB, core, long_world_of
+from tests.helpers.cores import KB, core, give_input, long_world_of
 
 USUAL = RuleSettings(want=("models", "files"), copies=1)
 NO_RESERVE = replace(USUAL, keep=(Keep(kind="files", bytes=15 * KB),), disk=DiskRules(floor_bytes=0))
@@ -57,7 +56,7 @@ class Folder:
                 if isinstance(chosen, Record) and not self.is_blocked:
                     self.files[slot.name] = chosen
                 state = (self, slot, self.entry(slot), self.links, is_there)
-                self.world.nodes[READER].give(VERB, 0, peer.delivery_checked, *state)
+                give_input(self.world.nodes[READER], peer.delivery_checked, *state)
             self.world.run(5.0)
 
     def publish(self, *names: str, size: int = 10 * KB, after: str = "", kind: str = "") -> None:
@@ -154,13 +153,11 @@ def growing_log(links):
 def test_growing_log_is_evicted_at_the_disks_limit_and_stays_away_until_there_is_room(links):
     def fill(percent):
         node = folder.world.nodes[READER]
-        node.give(
-            VERB, 0, node.core.disk_changed, DiskUse(int(percent * 10**9), int((100 - percent) * 10**9))
-        )
+        give_input(node, node.core.disk_changed, DiskUse(int(percent * 10**9), int((100 - percent) * 10**9)))
         folder.run(60)
 
     folder = growing_log(links)
-    folder.world.nodes[READER].give(VERB, 0, core(folder.world, READER).change_rules, NO_RESERVE)
+    give_input(folder.world.nodes[READER], core(folder.world, READER).change_rules, NO_RESERVE)
     fill(90)
     assert folder.replicas() == [] and "files/n0/log" in folder.problem("keep_reached")
     folder.publish("log", size=2 * 10**8)

@@ -15,7 +15,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Pledged, PledgeWanted
 from tests.helpers.artifacts import Origin, manifest_of
-from tests.helpers.cores import KB, core, holders, long_world_of, publish_with, sync, told
+from tests.helpers.cores import KB, core, give_input, holders, long_world_of, publish_with, sync, told
 from tests.helpers.facts import says
 
 
@@ -59,7 +59,7 @@ def test_changed_keep_rule_applies_within_seconds() -> None:
     world.run(20.0)
     assert len(held(world, 1)) == 5
     settings = replace(core(world, 1).machines.rules.settings, keep=(Keep(kind="models", newest=2),))
-    world.nodes[1].give(3, 0, core(world, 1).change_rules, settings)
+    give_input(world.nodes[1], core(world, 1).change_rules, settings)
     world.run(4.0)
     assert len(held(world, 1)) == 2
 

@@ -10,7 +10,7 @@ from ringgossip.events import ArtifactCompleted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from tests.helpers.cores import KB, core, long_world_of, sync, told
+from tests.helpers.cores import KB, core, give_input, long_world_of, sync, told
 
 USUAL = RuleSettings(want=tuple(KINDS), copies=1)
 NAMES = ["8", "9", "10", "11"]
@@ -122,7 +122,9 @@ def test_collecting_newcomer_pulls_every_database_once():
 def test_pinned_copy_stays_and_is_not_counted():
     world = cluster(Keep(kind="models", newest=1))
     publish(world)
-    world.nodes[2].give(3, 0, core(world, 2).pin, 0, ArtifactKey("models", "n0", "9"), True)
+    give_input(
+        world.nodes[2], core(world, 2).pin, ticket=0, key=ArtifactKey("models", "n0", "9"), pinned=True
+    )
     world.run(200.0)
     assert held(world) == ["9", "11"]
 
@@ -131,6 +133,8 @@ def test_skipped_version_is_pulled_once_newer_ones_have_ended():
     world = cluster(Keep(kind="models", newest=1))
     as_newcomer(world)
     world.withdraw(0, "models", "11")
-    world.nodes[2].give(3, 0, core(world, 2).pin, 0, ArtifactKey("models", "n0", "11"), True)
+    give_input(
+        world.nodes[2], core(world, 2).pin, ticket=0, key=ArtifactKey("models", "n0", "11"), pinned=True
+    )
     world.run(200.0)
     assert pulled(world) == ["10", "11"]
