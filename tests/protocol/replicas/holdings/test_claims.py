@@ -1,4 +1,8 @@
-"""The table of claims, on a real core: each row lets its scenario happen, and nothing else is overridden."""
+"""The table of claims, on a real core: each row lets its scenario happen, and nothing else is overridden.
+
+A builder, such as `newest_version`, gives the node a copy and returns its record. Its `terms` are fields of
+that record. A step, such as `pin`, then does something to the copy. `then` makes a builder from both.
+"""
 
 import re
 from functools import partial
@@ -29,53 +33,161 @@ def node(monkeypatch):
     return Node(want=(), collects=True)
 
 
-# --- a copy with each claim -----------------------------------------------------------------------
+def then(build, *steps):
+    """Return a builder that runs `build`, and applies each step to its copy."""
+
+    def build_and_apply(node):
+        record = build(node)
+        for step in steps:
+            step(node, record)
+        return record
+
+    return build_and_apply
 
 
-def newest(node, **terms):
+def ours(build):
+    """Return a builder of the same copy, with this node as its author."""
+    return partial(build, by="here")
+
+
+# --- steps ----------------------------------------------------------------------------------------
+
+
+def pin(node, record):
+    node.m.flags.pin(record.key, True)
+
+
+def pledge(node, record):
+    node.guard.pledge(record, 10.0, 0.0)
+
+
+def start_sending(node, record):
+    node.m.versions.retain(record)
+
+
+def lease(node, record):
+    node.m.versions.lease(record, 0.0)
+
+
+def await_delivery(node, record):
+    node.m.demand.is_undelivered = lambda needed: needed.root == record.root
+
+
+def await_earlier_version(node, record):
+    node.m.versions.lease(record, 0.0, is_requested=False)
+    node.m.versions.expect_predecessor(node.sign(record.name, record.kind))
+
+
+def add_next_version(node, record, **terms):
+    node.hold(record.name, record.kind, record.origin, **terms)
+
+
+def supersede(node, record):
+    """Give a copy a successor that continues it, and that ends as it did."""
+    end = node.m.catalog.get(record.key)
+    successor = node.hold(record.name, record.kind, record.origin, metadata=record.metadata)
+    if end.withdrawn:
+        node.count_out(successor)
+
+
+def expire_artifact(node, record):
+    visible = node.m.versions.visible(record.key) or record
+    node.withdraw(visible, expired=True)
+
+
+def rename_artifact(node, record):
+    node.withdraw(node.m.versions.visible(record.key), renamed=True)
+
+
+def rotate_out_of_series(node, record):
+    node.count_out(record)
+
+
+def add_later_checkpoint(node, _record):
+    node.hold("c", series=SERIES)
+
+
+# --- builders -------------------------------------------------------------------------------------
+
+
+def newest_version(node, **terms):
     return node.hold(**terms)
 
 
-def followed(node, first, **terms):
-    node.hold(first.name, first.kind, first.origin, **terms)
+def older_of_two_kept_versions(node, **terms):
+    """The author has `versions: 2`, and has published a second version."""
+    first = node.hold(**terms)
+    add_next_version(node, first, versions=2)
     return first
-
-
-def history(node, **terms):
-    return followed(node, node.hold(**terms), versions=2)
 
 
 def predecessor(node, **terms):
-    return followed(node, node.hold(**terms), keep=True)
-
-
-def latest_predecessor(node, **terms):
-    return followed(node, node.hold(**terms), keep=True, versions=2)
-
-
-def previous(node, **terms):
-    return followed(node, node.hold(**terms), undoable=True)
-
-
-def only_one_left(node):
-    first = node.hold()
-    node.m.versions.on_copy_lost(node.hold())
+    """The next version may lack some of this one's data."""
+    first = node.hold(**terms)
+    add_next_version(node, first, keep=True)
     return first
 
 
-def offloaded(node, **terms):
+def predecessor_among_kept_versions(node, **terms):
+    """Like `predecessor`, and `versions: 2` keeps it too."""
+    first = node.hold(**terms)
+    add_next_version(node, first, keep=True, versions=2)
+    return first
+
+
+def undoable_version(node, **terms):
+    """A model was overwritten, and `rollback` can bring this version back."""
+    first = node.hold(**terms)
+    add_next_version(node, first, undoable=True)
+    return first
+
+
+def version_whose_successor_is_lost(node):
+    first = node.hold()
+    successor = node.hold()
+    node.m.versions.on_copy_lost(successor)
+    return first
+
+
+def offloaded_version(node, **terms):
     return node.hold(offloaded=True, **terms)
 
 
-def renamed(node, **terms):
+def offloaded_version_whose_successor_has_expired(node):
+    first = offloaded_version(node)
+    add_next_version(node, first, **PAST)
+    return first
+
+
+def offloaded_version_that_was_read(node, **terms):
+    """A program has fetched an older, offloaded version, and its lease has run out."""
+    first = node.know(offloaded=True)
+    node.hold(**terms)
+    node.m.versions.lease(first, 0.0)
+    node.m.versions.on_version_completed(first, False, 0.0)
+    node.m.versions._end_leases(LEASE_SECONDS)
+    return first
+
+
+def renamed_version(node, **terms):
+    """The author has `versions: 2`, and has renamed the file."""
     return node.withdraw(node.hold(versions=2, **terms), renamed=True)
 
 
 def last_of_series(node):
+    """The author has rotated this checkpoint out, and no later one is here."""
     return node.count_out(node.hold(series=SERIES))
 
 
-def set_aside(node):
+def sidecars_of_last_checkpoint(node):
+    """These sidecars were rotated out with their checkpoint, which stays as the last of its series."""
+    checkpoint = last_of_series(node)
+    sidecars = node.hold("a.sidecars", series=SERIES, metadata=bundle_metadata(checkpoint))
+    return node.count_out(sidecars)
+
+
+def checkpoint_set_aside(node):
+    """A mirror has deleted this checkpoint. It was set aside beside a successor, which is lost since."""
     record = node.count_out(node.hold(series=SERIES), undoable=True)
     successor = node.hold("b", series=SERIES)
     node.m.expiry.schedule_sweep_for(record, 0.0)
@@ -84,20 +196,36 @@ def set_aside(node):
     return record
 
 
-def sidecars(node):
-    return node.count_out(
-        node.hold("a.sidecars", series=SERIES, metadata=bundle_metadata(last_of_series(node)))
-    )
-
-
-def database(node, games=9, **terms):
+def uncollected_database(node, games=9, **terms):
     return node.hold("a.db", "games", metadata={"games_total": games}, **terms)
 
 
-def uncompared(node, **terms):
-    database(node, 9, **terms)
-    node.guard.on_collector_read([successor := database(node, 8, **terms)])
+def uncompared_database(node, **terms):
+    """A database has shrunk. The collector has read it, but nothing has compared it with its predecessor."""
+    uncollected_database(node, games=9, **terms)
+    successor = uncollected_database(node, games=8, **terms)
+    node.guard.on_collector_read([successor])
     return successor
+
+
+def database_before_it_shrank(node):
+    first = uncollected_database(node, games=9)
+    uncollected_database(node, games=8)
+    return first
+
+
+def withdrawn_older_database(node):
+    """The author has withdrawn the versions up to this one, and a later one is listed."""
+    first = uncollected_database(node, games=9)
+    uncollected_database(node, games=1, since=first.sequence)
+    return first
+
+
+def expired_epoch(node):
+    """A log of games was rotated. This earlier file has passed its lifetime, and the current one has not."""
+    first = node.hold(kind="games", **PAST)
+    node.hold(kind="games", metadata={EPOCH: 2}, **FUTURE)
+    return first
 
 
 def retire(node, name):
@@ -105,75 +233,45 @@ def retire(node, name):
     assert node.m.catalog.retired_certificates(name)
 
 
-def revoked_games(node):
-    record = database(node)
+def games_of_revoked_author(node):
+    """`revoke` has retired the author of this database, and kept its games as ours."""
+    record = uncollected_database(node)
     node.hold("author/a.db", "games", "here")
     retire(node, "author")
     return record
 
 
-def others_games(node):
-    extract = node.hold(extract_name(database(node)), "games", "spot", {SOURCE_ORIGIN: "author"})
+def extract_of_retired_node(node):
+    """The retired node `spot` has extracted the deleted games of a database that is still listed."""
+    database = uncollected_database(node)
+    extract = node.hold(extract_name(database), "games", "spot", {SOURCE_ORIGIN: "author"})
     retire(node, "spot")
     return extract
 
 
-def pinned(node, record):
-    node.m.flags.pin(record.key, True)
-    return record
-
-
-def pledged(node, record):
-    node.guard.pledge(record, 10.0, 0.0)
-    return record
-
-
-def pulled(node, record):
-    node.m.versions.retain(record)
-    return record
-
-
-def leased(node, record):
-    node.m.versions.lease(record, 0.0)
-    return record
-
-
-def undelivered(node, record):
-    node.m.demand.is_undelivered = lambda needed: needed.root == record.root
-    return record
-
-
-def earlier_arriving(node, record):
-    node.m.versions.lease(record, 0.0, is_requested=False)
-    node.m.versions.expect_predecessor(node.sign(record.name, record.kind))
-    return record
-
-
-def of(make, change):
-    return lambda node: change(node, make(node))
-
+# --- a copy with each claim -----------------------------------------------------------------------
 
 WITH_CLAIM = {
-    Claim.PINNED: of(newest, pinned),
-    Claim.REVOKED_GAMES: revoked_games,
-    Claim.OTHERS_GAMES: others_games,
-    Claim.OFFLOADED: offloaded,
-    Claim.RENAMED: renamed,
+    Claim.PINNED: then(newest_version, pin),
+    Claim.REVOKED_GAMES: games_of_revoked_author,
+    Claim.OTHERS_GAMES: extract_of_retired_node,
+    Claim.OFFLOADED: offloaded_version,
+    Claim.RENAMED: renamed_version,
     Claim.LAST_OF_SERIES: last_of_series,
-    Claim.SIDECARS: sidecars,
-    Claim.PLEDGED: of(newest, pledged),
-    Claim.PULLED: of(newest, pulled),
-    Claim.LEASED: of(newest, leased),
-    Claim.UNDELIVERED: of(newest, undelivered),
-    Claim.UNCOLLECTED: database,
-    Claim.UNCOMPARED: uncompared,
-    Claim.EARLIER_ARRIVING: of(predecessor, earlier_arriving),
-    Claim.SET_ASIDE: set_aside,
-    Claim.UNDO: previous,
-    Claim.LAST_VERSIONS: history,
+    Claim.SIDECARS: sidecars_of_last_checkpoint,
+    Claim.PLEDGED: then(newest_version, pledge),
+    Claim.PULLED: then(newest_version, start_sending),
+    Claim.LEASED: then(newest_version, lease),
+    Claim.UNDELIVERED: then(newest_version, await_delivery),
+    Claim.UNCOLLECTED: uncollected_database,
+    Claim.UNCOMPARED: uncompared_database,
+    Claim.EARLIER_ARRIVING: then(predecessor, await_earlier_version),
+    Claim.SET_ASIDE: checkpoint_set_aside,
+    Claim.UNDO: undoable_version,
+    Claim.LAST_VERSIONS: older_of_two_kept_versions,
     Claim.PREDECESSOR: predecessor,
-    Claim.ONLY_ONE_LEFT: only_one_left,
-    Claim.NEWEST: newest,
+    Claim.ONLY_ONE_LEFT: version_whose_successor_is_lost,
+    Claim.NEWEST: newest_version,
 }
 
 
@@ -194,125 +292,89 @@ def test_claim_stops_every_removal_that_the_manual_does_not_list_for_it(node, cl
 
 # --- the scenario of each row ---------------------------------------------------------------------
 
-
-def expired(node, record):
-    visible = node.m.versions.visible(record.key) or record
-    node.withdraw(visible, expired=True)
-    return record
-
-
-def withdrawn_up_to(node):
-    first = database(node)
-    database(node, 1, since=first.sequence)
-    return first
-
-
-def outlived(node):
-    first = node.hold(kind="games", **PAST)
-    node.hold(kind="games", metadata={EPOCH: 2}, **FUTURE)
-    return first
-
-
-def outlasting(node):
-    return followed(node, offloaded(node), **PAST)
-
-
-def superseded(node, record):
-    """Give a copy a successor that continues it, and that ends as it did."""
-    end = node.m.catalog.get(record.key)
-    successor = node.hold(record.name, record.kind, record.origin, metadata=record.metadata)
-    if end.withdrawn:
-        node.count_out(successor)
-    return record
-
-
-def fetched_to_read(node, **terms):
-    first = node.know(offloaded=True)
-    node.hold(**terms)
-    node.m.versions.lease(first, 0.0)
-    node.m.versions.on_version_completed(first, False, 0.0)
-    node.m.versions._end_leases(LEASE_SECONDS)
-    return first
-
-
-def contained(node):
-    first = database(node)
-    database(node, 8)
-    return first
-
-
-def renamed_later(node, record):
-    return node.withdraw(node.m.versions.visible(record.key), renamed=True) and record
-
-
-def ours(make):
-    return partial(make, by="here")
-
-
-ANY_VERSION = (newest, history, predecessor, previous, only_one_left)
-IN_PROGRESS = (pledged, pulled, leased, earlier_arriving)
+KEPT_VERSIONS = (newest_version, older_of_two_kept_versions, predecessor)
+ANY_VERSION = (*KEPT_VERSIONS, undoable_version, version_whose_successor_is_lost)
+USES = (pledge, start_sending, lease, await_earlier_version, await_delivery)
+# By situation: the causes of a removal, and builders of the copies that each of those causes must remove.
 SCENARIOS = {
-    "ended artifact": (ENDS, [of(make, expired) for make in ANY_VERSION]),
-    "earlier epoch": ([Cause.OUTLIVED], [outlived, of(outlived, pledged)]),
-    "expiry despite promises": ([Cause.EXPIRED], [of(of(newest, expired), use) for use in (pledged, leased)]),
-    "gc of deleted checkpoint": (
-        [Cause.GC],
-        [of(set_aside, lambda node, record: node.hold("c", series=SERIES) and record)],
+    "artifact has ended": (ENDS, [then(build, expire_artifact) for build in ANY_VERSION]),
+    "earlier epoch has expired": ([Cause.OUTLIVED], [expired_epoch, then(expired_epoch, pledge)]),
+    "expiry despite promises": (
+        [Cause.EXPIRED],
+        [then(newest_version, expire_artifact, pledge), then(newest_version, expire_artifact, lease)],
     ),
-    "force on what outlasts its name": (
+    "gc of a deleted checkpoint": ([Cause.GC], [then(checkpoint_set_aside, add_later_checkpoint)]),
+    "forced gc of what outlasts its name": (
         [Cause.FORCED_GC],
-        [set_aside, outlasting, renamed, last_of_series, sidecars],
+        [
+            checkpoint_set_aside,
+            offloaded_version_whose_successor_has_expired,
+            renamed_version,
+            last_of_series,
+            sidecars_of_last_checkpoint,
+        ],
     ),
-    "force on what is in use": (
-        [Cause.FORCED_GC],
-        [of(withdrawn_up_to, use) for use in (*IN_PROGRESS, undelivered)],
-    ),
-    "eviction": (EVICTIONS, [newest, history, predecessor, offloaded]),
+    "forced gc of what is in use": ([Cause.FORCED_GC], [then(withdrawn_older_database, use) for use in USES]),
+    "eviction of what is listed": (EVICTIONS, [*KEPT_VERSIONS, offloaded_version]),
     "eviction of what has ended": (
         [Cause.KEEP, Cause.NO_ROOM],
-        [others_games, last_of_series, set_aside, renamed],
+        [extract_of_retired_node, last_of_series, checkpoint_set_aside, renamed_version],
     ),
-    "no extract is coming": ([Cause.KEEP, Cause.SURPLUS], [uncompared]),
-    "deleted source": (
+    "eviction when no extract is coming": ([Cause.KEEP, Cause.SURPLUS], [uncompared_database]),
+    "user has deleted our file": (
         [Cause.SOURCE_DELETED],
-        [*map(ours, (newest, latest_predecessor, offloaded, renamed, uncompared)), of(ours(newest), pinned)],
+        [
+            ours(newest_version),
+            ours(predecessor_among_kept_versions),
+            ours(offloaded_version),
+            ours(renamed_version),
+            ours(uncompared_database),
+            then(ours(newest_version), pin),
+        ],
     ),
-    "rotation": ([Cause.ROTATED], [ours(newest), of(ours(newest), pulled)]),
-    "promise passes on": (
+    "trainer has rotated our checkpoint": (
+        [Cause.ROTATED],
+        [ours(newest_version), then(ours(newest_version), start_sending)],
+    ),
+    "promise passes to the successor": (
         [Cause.SUPERSEDED],
-        [of(of(database, use), superseded) for use in (pinned, pledged, undelivered)],
+        [then(uncollected_database, promise, supersede) for promise in (pin, pledge, await_delivery)],
     ),
     "successor outlasts the name": (
         [Cause.SUPERSEDED],
-        [of(make, superseded) for make in (sidecars, revoked_games, others_games)]
-        + [of(of(partial(newest, versions=2), followed), renamed_later)]
-        + [of(of(partial(newest, series=SERIES), followed), lambda node, record: node.count_out(record))],
+        [
+            then(sidecars_of_last_checkpoint, supersede),
+            then(games_of_revoked_author, supersede),
+            then(extract_of_retired_node, supersede),
+            then(partial(newest_version, versions=2), add_next_version, rename_artifact),
+            then(partial(newest_version, series=SERIES), add_next_version, rotate_out_of_series),
+        ],
     ),
-    "offloaded version was read": ([Cause.SUPERSEDED], [fetched_to_read]),
-    "redundant predecessor": ([Cause.REDUNDANT], [contained]),
-    "step back is over": (
+    "offloaded version was read": ([Cause.SUPERSEDED], [offloaded_version_that_was_read]),
+    "other versions have all its games": ([Cause.REDUNDANT], [database_before_it_shrank]),
+    "time for a rollback is over": (
         [Cause.UNDO_OVER],
         [
-            previous,
-            of(partial(previous, versions=2), renamed_later),
-            set_aside,
-            partial(fetched_to_read, undoable=True),
+            undoable_version,
+            then(partial(undoable_version, versions=2), rename_artifact),
+            checkpoint_set_aside,
+            partial(offloaded_version_that_was_read, undoable=True),
         ],
     ),
 }
 
 
 @pytest.mark.parametrize(
-    ("cause", "make"),
+    ("cause", "build"),
     [
-        pytest.param(cause, make, id=f"{name}-{cause.name}-{number}")
-        for name, (causes, makers) in SCENARIOS.items()
+        pytest.param(cause, build, id=f"{name}-{cause.name}-{number}")
+        for name, (causes, builders) in SCENARIOS.items()
         for cause in causes
-        for number, make in enumerate(makers)
+        for number, build in enumerate(builders)
     ],
 )
-def test_copy_goes_in_the_scenario_of_its_row(node, cause, make):
-    record = make(node)
+def test_copy_goes_in_the_scenario_of_its_row(node, cause, build):
+    record = build(node)
     node.copy_to("lasting", record)
     visible = node.m.versions.visible(record.key)
     assert node.obstacle(record, cause, "lasting", within=(visible,)) is None
@@ -335,15 +397,18 @@ def run_gc(node, force=False):
 
 def test_gc_advises_force_only_where_it_helps(node):
     pinned_copy, leased_copy = (node.withdraw(node.hold(name)) for name in "ab")
-    pinned(node, leased(node, pinned_copy))
-    leased(node, leased_copy)
+    lease(node, pinned_copy)
+    pin(node, pinned_copy)
+    lease(node, leased_copy)
     stayed = run_gc(node)
     assert [gc.FORCE in stayed[record] for record in (pinned_copy, leased_copy)] == [False, True]
     assert [record for record, why in run_gc(node, force=True).items() if not why] == [leased_copy]
 
 
 def test_explain_names_the_claims_of_the_local_copy(node):
-    record = pledged(node, pinned(node, node.hold()))
+    record = node.hold()
+    pin(node, record)
+    pledge(node, record)
     answer = node.m.explainer.explain(record.key, "here", 0.0)
     assert answer.claims == ("pinned", "pledged", "newest")
     assert TEXTS[Claim.PINNED] in answer.sentence and "`gc --force`" in answer.sentence
@@ -351,14 +416,16 @@ def test_explain_names_the_claims_of_the_local_copy(node):
 
 
 def test_explain_names_older_versions_and_only_the_removals_that_they_stop(node):
-    record = leased(node, previous(node))
+    record = undoable_version(node)
+    lease(node, record)
     sentence = node.m.explainer.explain(record.key, "here", 0.0).sentence
     assert "Version 1 stays" in sentence and "Version 2 stays" not in sentence
     assert "`gc`" in sentence and "`gc --force`" not in sentence
 
 
 def test_expired_copy_goes_soon_after_its_last_download(node):
-    record = pulled(node, node.hold(**PAST))
+    record = node.hold(**PAST)
+    start_sending(node, record)
     node.m.expiry.schedule_sweep_for(record, 0.0)
     assert not node.m.expiry.wake(1.0)
     node.m.versions.release(record)
@@ -366,7 +433,8 @@ def test_expired_copy_goes_soon_after_its_last_download(node):
 
 
 def test_pledge_from_before_its_expiry_does_not_keep_a_checkpoint_that_is_set_aside(node):
-    record = pledged(node, node.hold(series=SERIES))
+    record = node.hold(series=SERIES)
+    pledge(node, record)
     node.count_out(record, undoable=True)
     node.hold("b", series=SERIES)
     node.m.expiry.schedule_sweep_for(record, 0.0)
@@ -383,7 +451,7 @@ def test_last_checkpoint_is_reported_unless_a_successor_is_listed(node):
 
 
 def test_history_follows_each_new_version(node):
-    first = history(node)
+    first = older_of_two_kept_versions(node)
     assert node.guard.claims(first, 0.0) == Claim.LAST_VERSIONS
     node.hold(versions=2)
     assert node.guard.claims(first, 0.0) == Claim.NONE
