@@ -34,3 +34,10 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Backend:
         return open_backend(**request.getfixturevalue("server").new_bucket(), instance=False)
     (tmp_path / "bucket").mkdir()
     return open_backend(f"file://{tmp_path}/bucket", None, None, False)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """The folder of an empty bucket."""
+    (tmp_path / "bucket").mkdir()
+    return tmp_path / "bucket"

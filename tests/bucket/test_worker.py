@@ -1,115 +1,28 @@
-"""Uploading, fetching and pruning versions, what damage does, and the restore script."""
+"""Uploading and fetching versions, what damage does, and the restore script."""
 
 import random
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from ringgossip.bucket import restore, upload
-from ringgossip.bucket.backend import Backend, BucketError, Bytes, Counted, Missing, listing
+from ringgossip.bucket.backend import Backend, BucketError, Bytes, Missing, listing
 from ringgossip.bucket.folder import FolderBackend
-from ringgossip.bucket.worker import Worker
-from ringgossip.collecting.ledger import GameLedger
-from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Life, Record
-from ringgossip.errors import StoreError
+from ringgossip.content.record import Life
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Uploaded
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.storage.snapshots.helper import CHECK_UP_TO
 from ringgossip.storage.snapshots.process import BROKEN_RULE
-from tests.helpers.artifacts import Origin
+from tests.bucket.worker_nodes import ALICE, CHUNK, history, kept, pair
 from tests.helpers.checkpoints import folder_content
 from tests.helpers.games import large_games
 from tests.helpers.stores import content, flip, manifest_of
-
-CHUNK = 65536
-ALICE = Origin()
-
-
-class Node:
-    """A worker on a store in memory that holds only the newest version, as a real one soon does."""
-
-    def __init__(self, backend: Backend, folder: Path) -> None:
-        self.backend = Counted(lambda: backend)
-        self._folder = folder
-        ledger = GameLedger(folder, self._path_of, lambda record: self._content(record.root)[1])
-        self.worker = Worker(self.backend, "alice", self, folder, ALICE.signer.verify_record, ledger)
-        self.rebases = True  # whether `publish` stores a new base when one is due
-        self.is_urgent = False
-        self.held: dict[bytes, tuple[bytes, Manifest]] = {}
-        self.last: Record | None = None
-        self._partial: tuple[bytearray, Manifest]
-
-    def _content(self, root: bytes) -> tuple[bytes, Manifest]:
-        if root not in self.held:
-            raise StoreError("not here")
-        return self.held[root]
-
-    def _path_of(self, record: Record) -> Path:
-        self._folder.mkdir(exist_ok=True)
-        (path := self._folder / f"{record.root.hex()}.db").write_bytes(self._content(record.root)[0])
-        return path
-
-    def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]:
-        return [self._content(root)[1].page(*place) for place in places]
-
-    def read_chunk(self, root: bytes, index: int) -> memoryview:
-        return memoryview(self._content(root)[0])[index * CHUNK : (index + 1) * CHUNK]
-
-    def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: None) -> bool:
-        self._partial[0][index * CHUNK : index * CHUNK + len(data)] = data
-        return hash_bytes(data) == self._partial[1].chunk_hash(index)
-
-    def publish(self, data: bytes, name: str = "games.db", kind: str = "games", **more: Any) -> Record:
-        manifest, before = manifest_of(data, CHUNK), self.last
-        self.held = {manifest.root: (data, manifest)}
-        self.last = ALICE.record(manifest, name, kind, sequence=before.sequence + 1 if before else 1, **more)
-        previous = entry_of(before) if before else b""
-        self.result = self.worker.run(
-            jobs.Upload(self.last, ALICE.signer.certificate.der, previous, is_urgent=self.is_urgent)
-        )
-        assert isinstance(self.result, Uploaded), self.result
-        if self.result.needs_base and self.rebases:
-            assert self.worker.run(jobs.Rebase(self.last)) is None
-        return self.last
-
-    def bases(self) -> list[int]:
-        return [int(key.split("@")[1][:16]) for key in self.keys("files")]
-
-    def fetch(self, record: Record) -> bytes | Failed:
-        manifest = self.worker.run(jobs.FetchManifest(record))
-        if not isinstance(manifest, Manifest):
-            return manifest
-        self._partial, copied = (bytearray(record.size), manifest), []
-        failed = self.worker.run(jobs.FetchChunks(record, 2**manifest.chunk_count - 1), copied.append)
-        assert failed or sum(copied) == 2**manifest.chunk_count - 1
-        return failed or bytes(self._partial[0])
-
-    def newest(self, record: Record, history: bool = False) -> jobs.StoredVersions:
-        return self.worker.run(jobs.Describe((record.key.hash,), history)).artifacts[0]
-
-    def keys(self, folder: str) -> list[str]:
-        return [one.key for one in listing(self.backend, folder)]
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    (tmp_path / "bucket").mkdir()
-    return tmp_path / "bucket"
-
-
-def pair(backend: Backend | Path, tmp_path: Path) -> tuple[Node, Node]:
-    backend = FolderBackend(backend) if isinstance(backend, Path) else backend
-    return Node(backend, tmp_path / "writer"), Node(backend, tmp_path / "reader")
 
 
 def changed(data: bytes, page: int) -> bytes:
@@ -449,190 +362,6 @@ def test_refusal_of_the_script_stops_no_upload(
     assert (folder / "restore.py").exists() == (refused == "size")
 
 
-# --- pruning --------------------------------------------------------------------------------------
-
-
-def test_prune_leaves_two_bases_of_a_model_and_nothing_of_an_expired_one(
-    folder: Path, tmp_path: Path
-) -> None:
-    writer, reader = pair(folder, tmp_path)
-    records = [writer.publish(content(CHUNK, seed), "net.pt", "models") for seed in range(4)]
-    assert writer.worker.run(jobs.Prune(records[-1], expired=False)) is None
-    assert reader.newest(records[0], history=True).records == (records[3], records[2])
-    assert len(writer.keys("files")) == 2
-    writer.worker.run(jobs.Prune(records[-1], expired=True))
-    assert writer.keys("files") == writer.keys("records") == []
-
-
-def test_prune_deletes_nothing_if_the_newest_version_is_damaged(folder: Path, tmp_path: Path) -> None:
-    writer, _ = pair(folder, tmp_path)
-    records = [writer.publish(content(CHUNK, seed), "net.pt", "models") for seed in range(3)]
-    (folder / writer.keys("files")[-1]).unlink()
-    assert writer.worker.run(jobs.Prune(records[-1], expired=False)).cause is Culprit.OBJECT
-    assert len(writer.keys("files")) == 2
-
-
-PLAYED = """
-CREATE TABLE games(game_id INTEGER PRIMARY KEY, game_status TEXT, winner);
-CREATE TABLE game_moves(game_id REFERENCES games, move_number, move_json, PRIMARY KEY(game_id, move_number));
-INSERT INTO games VALUES(1, 'completed', 1), (2, 'active', NULL), (3, 'completed', 1);
-INSERT INTO game_moves VALUES(1, 0, 'a'), (1, 1, 'b'), (2, 0, 'c');
-"""
-ADD = "INSERT INTO games VALUES(9, 'completed', 1); INSERT INTO game_moves VALUES(9, 0, 'x')"
-FINISH = "UPDATE games SET game_status = 'completed', winner = 2 WHERE game_id = 2"
-
-
-def history(writer: Node, path: Path, *changes: str) -> None:
-    """Publish a version after each change."""
-    for change in changes:
-        with closing(sqlite3.connect(path)) as database:
-            database.executescript(f"{change}; PRAGMA user_version = {random.getrandbits(30)}")
-            [[total]] = database.execute("SELECT count(*) FROM games")
-        # The ledger gets the count, but the records show no loss.
-        writer.publish(path.read_bytes(), metadata={"games_total": total, "games_completed": 0})
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("second", "third", "is_lost"),
-    [
-        (ADD, "VACUUM", False),
-        ("INSERT INTO game_moves VALUES(2, 1, 'd')", FINISH, False),
-        ("UPDATE games SET winner = 2 WHERE game_id = 1", "ALTER TABLE game_moves ADD elo", False),
-        (ADD, "DELETE FROM games WHERE game_id = 9", True),
-        (ADD, "UPDATE game_moves SET move_json = 'y' WHERE game_id = 9", True),
-        ("INSERT INTO game_moves VALUES(2, 1, 'd')", "DELETE FROM game_moves WHERE move_json = 'd'", True),
-        ("", "UPDATE games SET winner = 2 WHERE game_id = 3", True),
-        ("INSERT INTO games VALUES(8, 'active', NULL)", "DELETE FROM games WHERE game_id = 8", True),
-    ],
-)
-def test_prune_keeps_exactly_the_chain_that_lost_a_game_and_downloads_no_content(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, second: str, third: str, is_lost: bool
-) -> None:
-    writer, reader = pair(folder, tmp_path)
-    monkeypatch.setattr(upload, "_MAX_PATCHES", 3)
-    history(writer, tmp_path / "games.db", PLAYED, second, third, *[""] * 7)
-    assert reader.worker.run(jobs.Prune(writer.last, expired=True)) is None
-    assert writer.bases() == [1, 4, 7, 10]
-    is_unproven = is_lost and not kept(reader, writer.last)
-    assert reader.worker.run(jobs.Prune(writer.last, expired=False)) == (
-        jobs.Unproven(1) if is_unproven else None
-    )
-    assert writer.bases() == [1] * is_lost + [7, 10]
-    assert len(writer.keys("patches")) == 3 + 3 * is_lost
-    assert reader.backend.bytes_downloaded < writer.last.size
-    assert isinstance(reader.fetch(writer.last), bytes)
-
-
-@pytest.mark.parametrize(("status", "result"), [("active", None), ("done", jobs.Unproven(2))])
-def test_without_a_table_of_moves_only_running_games_may_change(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: str, result: jobs.Unproven | None
-) -> None:
-    writer, _ = pair(folder, tmp_path)
-    monkeypatch.setattr(upload, "_MAX_PATCHES", 3)
-    step = f"UPDATE games SET game_status = 'completed'; INSERT INTO games VALUES(NULL, '{status}')"
-    history(
-        writer, tmp_path / "games.db", "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status)", *[step] * 9
-    )
-    assert writer.worker.run(jobs.Prune(writer.last, expired=False)) == result
-    assert writer.bases() == ([1, 4, 7, 10] if result else [7, 10])
-
-
-def finished(*ids: int, move: str = "x") -> str:
-    return ";".join(
-        f"INSERT INTO games VALUES({one}, 'completed', 1); INSERT INTO game_moves VALUES({one}, 0, '{move}')"
-        for one in ids
-    )
-
-
-def deleted(where: str) -> str:
-    return f"DELETE FROM games WHERE game_id {where}; DELETE FROM game_moves WHERE game_id {where};"
-
-
-def kept(reader: Node, newest: Record) -> list[int]:
-    return sorted(one.sequence for one in reader.newest(newest, history=True).records[1:])
-
-
-@pytest.mark.parametrize(
-    ("third", "expected"),
-    [
-        (finished(30), []),
-        (deleted("> 9") + finished(*range(30, 60)), [2]),
-        (deleted("> 9") + finished(*range(10, 40), move="y"), [2]),
-        (deleted("= 2"), []),  # an unfinished game
-    ],
-    ids=["grown", "deleted", "ids reused", "unfinished"],
-)
-def test_version_is_kept_if_the_next_lacks_a_game_although_the_count_grows(
-    folder: Path, tmp_path: Path, third: str, expected: list[int]
-) -> None:
-    writer, reader = pair(folder, tmp_path)
-    history(writer, tmp_path / "games.db", PLAYED, finished(*range(10, 30)))
-    second = writer.last
-    history(writer, tmp_path / "games.db", third)
-    assert writer.result == Uploaded(is_base=False, kept=second if expected else None)
-    history(writer, tmp_path / "games.db", finished(99))
-    assert kept(reader, writer.last) == expected
-    assert reader.worker.run(jobs.Scan()).heads[0].kept == len(expected)
-
-
-def test_rolling_window_of_games_keeps_one_version_per_turnover(folder: Path, tmp_path: Path) -> None:
-    writer, reader = pair(folder, tmp_path)
-    writer.is_urgent = True
-    steps = [deleted(f"= {10 + step}") + finished(15 + step) for step in range(12)]
-    history(writer, tmp_path / "games.db", PLAYED + finished(*range(10, 15)), *steps)
-    assert kept(reader, writer.last) == [1, 6, 11]
-
-
-def test_lost_game_is_remembered_when_the_upload_fails(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    writer, reader = pair(bucket := FolderBackend(folder), tmp_path)
-    history(writer, tmp_path / "games.db", PLAYED)
-    with monkeypatch.context() as patch, pytest.raises(AssertionError, match="Failed"):
-        patch.setattr(bucket, "put", Mock(side_effect=BucketError("it cannot be reached")))
-        history(writer, tmp_path / "games.db", deleted("= 1") + ADD)
-    history(writer, tmp_path / "games.db", "")
-    assert kept(reader, writer.last) == [1]
-
-
-def test_prune_keeps_a_chain_with_a_version_that_its_writer_never_saw(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first, second = pair(folder, tmp_path)
-    monkeypatch.setattr(upload, "_MAX_PATCHES", 3)
-    history(first, tmp_path / "games.db", PLAYED, ADD)
-    second.last = first.last
-    history(second, tmp_path / "games.db", "DELETE FROM games WHERE game_id = 9", *[""] * 7)
-    assert second.worker.run(jobs.Prune(second.last, expired=False)) == jobs.Unproven(1)
-    assert second.bases() == [1, 7, 10]
-
-
-@pytest.mark.parametrize(("gone", "left"), [(1, [1, 3]), (2, [1, 2])])
-def test_prune_relies_only_on_bases_that_are_there(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gone: int, left: list[int]
-) -> None:
-    writer, _ = pair(folder, tmp_path)
-    monkeypatch.setattr(upload, "_MAX_PATCHES", 1)
-    history(writer, tmp_path / "games.db", PLAYED, "", "")
-    (folder / writer.keys("files")[gone]).unlink()
-    writer.worker.run(jobs.Prune(writer.last, expired=False))
-    assert writer.bases() == left
-
-
-def test_prune_keeps_the_last_chain_of_each_epoch_of_json_lines(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    writer, _ = pair(folder, tmp_path)
-    monkeypatch.setattr(upload, "_MAX_PATCHES", 2)
-    for epoch, lines in (("a", 4), ("b", 7)):
-        for count in range(1, lines + 1):
-            writer.publish(f'"{epoch}"\n'.encode() * count, "games.jsonl", metadata={"jsonl_epoch": epoch})
-    assert writer.bases() == [1, 3, 5, 7, 9, 11]
-    assert writer.worker.run(jobs.Prune(writer.last, expired=False)) is None
-    assert writer.bases() == [3, 9, 11]
-
-
 # --- the script -----------------------------------------------------------------------------------
 
 
@@ -703,42 +432,5 @@ def test_script_does_not_restore_beside_an_old_journal(folder: Path, tmp_path: P
     assert not (tmp_path / "out").exists()
 
 
-def test_upload_that_only_seemed_to_fail_is_not_pruned(folder: Path, tmp_path: Path) -> None:
-    writer, reader = pair(folder, tmp_path)
-    record = writer.publish(b"weights", "best.pt", "models")
-    assert writer.worker.run(jobs.Prune(record, expired=False, is_abandoned=True)) is None
-    assert reader.fetch(record) == b"weights"
-
-
 def test_script_accepts_what_publish_accepts() -> None:
     assert (restore.BROKEN_RULE, restore.MAX_CHECKED) == (BROKEN_RULE, CHECK_UP_TO)
-
-
-def test_offloaded_version_is_spared_and_found_behind_a_long_history(folder: Path, tmp_path: Path) -> None:
-    writer, reader = pair(folder, tmp_path)
-    writer.publish(b"final", "final.pt", "models")
-    offloaded = writer.publish(b"final", "final.pt", "models", life=Life(offloaded=True))
-    for number in range(35):
-        last = writer.publish(b"%d" % number, "final.pt", "models")
-    assert offloaded in reader.newest(last, history=True).records
-    writer.worker.run(jobs.Prune(last, expired=False))
-    assert writer.bases() == [1, 36, 37]
-    writer.worker.run(jobs.Prune(last, expired=True))
-    assert writer.bases() == [1] and reader.fetch(offloaded) == b"final"
-
-
-def test_prune_leaves_what_this_cluster_did_not_sign(folder: Path, tmp_path: Path) -> None:
-    writer, _ = pair(folder, tmp_path)
-    first, last = (writer.publish(data, "best.pt", "models") for data in (b"theirs", b"ours"))
-    worker = Worker(writer.backend, "alice", writer, tmp_path, lambda one, _: "no" if one == first else None)
-    worker.run(jobs.Prune(last, expired=True))
-    assert writer.bases() == [1]
-
-
-def test_expired_log_is_pruned_and_goes_up_whole_if_it_grows_again(folder: Path, tmp_path: Path) -> None:
-    writer, reader = pair(folder, tmp_path)
-    for lines in (1, 2):
-        last = writer.publish(b"line\n" * lines, "run.log", "files")
-    writer.worker.run(jobs.Prune(last, expired=True))
-    assert writer.keys("files") == writer.keys("patches") == []
-    assert reader.fetch(writer.publish(b"line\n" * 3, "run.log", "files")) == b"line\n" * 3

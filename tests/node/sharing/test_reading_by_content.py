@@ -9,10 +9,6 @@ from random import Random
 import pytest
 import trio
 
-from ringgossip._base.signature import Signature
-from ringgossip.config import ShareFolder
-from ringgossip.folders.sharing.reading import Evidence
-from ringgossip.folders.sharing.settling import Marks, Settling
 from ringgossip.storage.files.openers import has_writer
 from tests.helpers.mirrors.mirror_run import REST, Run, on_peers
 from tests.helpers.virtual.quiet import until_quiet
@@ -137,19 +133,6 @@ async def test_offload_trusts_no_samples(run: Run) -> None:
     await run.a.peer.offload("files", run.folder / "log", copies=1, force=True)
     await trio.sleep(5)
     assert delivered(run, "log").read_bytes() == edited
-
-
-@pytest.mark.parametrize(("evidence", "passes"), [(Evidence.SAMPLES, 8), (Evidence.SNAPSHOT, 0)])
-def test_large_file_that_is_closed_after_each_write_is_rarely_hashed(evidence: Evidence, passes: int) -> None:
-    settling, count = Settling(ShareFolder(kind="files", folder=Path("/shared")), Marks()), 0
-    settling.scanner.closed = {"log"}
-    for now in range(3600):
-        if settling.process_scan({"log": Signature(10**9 + now // 10, 0, 0, 1)}, now):
-            seen = settling.seen["log"]
-            seen.done, seen.evidence = seen.signature, evidence
-            if seen.reading.thorough:
-                seen.rehashed_at, seen.evidence, count = now, Evidence.HASHES, count + 1
-    assert count == passes
 
 
 @on_peers(share=[{"kind": "models", "settle_seconds": 600}])

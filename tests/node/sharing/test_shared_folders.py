@@ -3,7 +3,6 @@
 import logging
 import os
 import threading
-import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -34,94 +33,12 @@ from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.simulation.signer import Authority
-from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.store import Store
 from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
 from tests.helpers.facts import Saying
 from tests.helpers.games import create_games_db
 from tests.helpers.waiting import TIMEOUT, until_async
-
-
-def shared_folder(kind: str = "models") -> SharedFolder:
-    return SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, None)
-
-
-def test_unchanged_file_is_published_after_the_settle_time() -> None:
-    folder = shared_folder()
-    growing, still = {"a.pth": Signature(10, 5, 5, 1)}, {"a.pth": Signature(20, 6, 6, 1)}
-    assert folder.settling.process_scan(growing, 0.0) == []
-    assert folder.settling.process_scan(still, 4.0) == []
-    assert folder.settling.process_scan(still, 8.9) == []
-    assert folder.settling.process_scan(still, 9.0) == ["a.pth"]
-
-
-def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
-    tmp_path: Path,
-) -> None:
-    folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
-
-    def look(now: float) -> list[str]:
-        return folder.settling.process_scan(folder.scanner.scan(folder.settling.seen)[0], now)
-
-    (tmp_path / "written.pth").write_bytes(b"half")
-    (tmp_path / "whole.tmp").write_bytes(b"all")
-    assert look(-0.5) == []
-    time.sleep(0.05)
-    (tmp_path / "written.pth").chmod(0o640)
-    assert look(0.0) == []
-    time.sleep(0.05)
-    (tmp_path / "whole.tmp").rename(tmp_path / "whole.pth")
-    assert look(0.5) == []
-    assert look(1.0) == ["whole.pth"]
-
-
-@pytest.mark.linux
-def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path) -> None:
-    folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
-    path, temporary = tmp_path / "a.pth", tmp_path / "a.tmp"
-
-    def two_scans() -> list[str]:
-        # As if the rename had come within the clock tick of the last write: ctime is not after mtime.
-        os.utime(path, (2**32, 2**32))
-        scans = (folder.scanner.scan(folder.settling.seen)[0] for _ in range(2))
-        return [name for found in scans for name in folder.settling.process_scan(found, 0.0)]
-
-    path.write_bytes(b"first")
-    assert two_scans() == []
-    with temporary.open("wb") as file:
-        if not has_leases(file.fileno()):
-            pytest.skip("this file system does not know who writes a file")
-        temporary.rename(path)
-        assert two_scans() == []
-    temporary.write_bytes(b"third")
-    temporary.rename(path)
-    assert two_scans() == ["a.pth"]
-    path.write_bytes(b"in place")
-    assert two_scans() == []
-
-
-def test_published_file_is_published_again_only_when_it_changes() -> None:
-    folder = shared_folder()
-    first, second = {"a.pth": Signature(10, 5, 6, 1)}, {"a.pth": Signature(10, 5, 7, 2)}
-    folder.settling.process_scan(first, 0.0)
-    assert folder.settling.process_scan(first, 5.0) == ["a.pth"]
-    folder.settling.seen["a.pth"].done = first["a.pth"]
-    assert folder.settling.process_scan(first, 100.0) == []
-    assert folder.settling.process_scan(second, 101.0) == []
-    assert folder.settling.process_scan(second, 106.0) == ["a.pth"]
-
-
-def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
-    folder = shared_folder("games")
-    before, after = (
-        {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(7, 5, 5, 2))},
-        {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(9, 6, 6, 2))},
-    )
-    assert folder.settling.process_scan(before, 0.0) == ["games.db"]
-    folder.settling.seen["games.db"].done = before["games.db"]
-    assert folder.settling.process_scan(before, 1.0) == []
-    assert folder.settling.process_scan(after, 2.0) == ["games.db"]
 
 
 def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
@@ -189,17 +106,6 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
     await folder.attempts.publish(look)
     assert (events, folder.settling.refused) == ([], {"a.pth": "the token has expired"})
     assert folder.settling.process_scan(look, trio.current_time() + 10) == ["a.pth"]
-
-
-@pytest.mark.parametrize("kind", ["models", "files"])
-def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
-    folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
-    ready = [
-        folder.settling.process_scan({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)
-    ]
-    assert (ready[-1], list(folder.settling.skipped(9))) == (
-        (["log"], []) if kind == "files" else ([], ["log"])
-    )
 
 
 def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
@@ -615,13 +521,3 @@ def test_own_names_forget_what_is_archived() -> None:
     for name in "Best", *(f"job-{number}/games.db" for number in range(100)):
         names.add("games", name)
     assert len(names._at) + len(names._below) < 6 and list(names.rivals("games", "best")) == ["Best"]
-
-
-def test_file_that_the_store_called_unfinished_is_not_read_again_until_it_changes() -> None:
-    settling = shared_folder("files").settling
-    rewritten = {"log": Signature(20, 6, 6, 1)}
-    settling.process_scan({"log": Signature(10, 5, 5, 1)}, 0.0)
-    assert settling.process_scan(rewritten, 10.0) == ["log"]
-    settling.seen["log"].rewritten_at = settling.seen["log"].tried_at = 10.0
-    assert settling.process_scan(rewritten, 13.0) == []
-    assert settling.process_scan({"log": Signature(30, 7, 7, 1)}, 14.0) == ["log"]

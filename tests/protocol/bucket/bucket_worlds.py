@@ -3,6 +3,7 @@
 from typing import Any
 
 from ringgossip.config.bucket import Bucket
+from ringgossip.content.record import Record
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import SimulatedBucket
 from ringgossip.simulation.specs import PeerSpec
@@ -33,3 +34,18 @@ def bucket_of(world: World) -> SimulatedBucket:
 
 def uploads(world: World) -> list[tuple[str, str, int]]:
     return [(node, record.name, record.sequence) for node, record in bucket_of(world).uploads]
+
+
+def publish(world: World, index: int, kind: str, name: str, wait: float = 5.0, **more: Any) -> Record:
+    ticket = world.publish(index, kind, name, **more)
+    world.run(wait)
+    record = world.publications[ticket].record
+    assert record is not None
+    return record
+
+
+def give_back(world: World, *indices: int) -> None:
+    for index in indices:
+        world.crash(index, machine=True)
+        world.wipe(index)
+        world.gone[index] = None

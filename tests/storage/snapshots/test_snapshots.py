@@ -14,13 +14,10 @@ from pathlib import Path
 import pytest
 
 import ringgossip
-from ringgossip._base.signature import Signature
-from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
 from ringgossip.errors import PeerGone, SnapshotPostponed, StoreError
 from ringgossip.folders.sharing.pacing import SnapshotPacer
-from ringgossip.folders.sharing.settling import Marks, Settling
 from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.cost import Usage, cost_of
@@ -440,21 +437,6 @@ def test_followed_versions_neither_wait_for_a_cooldown_nor_extend_it() -> None:
         assert pacer.allowed(now) and not pacer.may_pass(now)
         pacer.followed(now + 0.5, 0.5)
     assert pacer.may_pass(341)
-
-
-def test_voided_pass_is_repeated_once_when_the_writer_pauses() -> None:
-    settling = Settling(ShareFolder(kind="games", folder=Path("/games")), Marks())
-    pacer = settling.pacers["a.db"] = SnapshotPacer()
-
-    def is_tried(now: float, mtime: int) -> bool:
-        return bool(settling.process_scan({"a.db": Signature(1, mtime, mtime, 1)}, now))
-
-    pacer.passed(30.0, 30.0, failed=True)
-    pacer.refused()
-    assert [is_tried(31, mtime=1), is_tried(36, mtime=2), is_tried(40, mtime=2)] == [False, False, True]
-    pacer.passed(70.0, 30.0, failed=True)
-    pacer.refused()
-    assert not is_tried(80, mtime=2) and pacer.due == pytest.approx(10 * 60 - 60)
 
 
 def test_cooldown_after_a_slow_snapshot_is_spread_over_later_ones() -> None:
