@@ -47,7 +47,7 @@ RSYNC_OPTIONS = (
     ("--whole-file",),
     ("--whole-file", *ZSTD),
     ("--no-whole-file", *ZSTD),
-    ("--no-whole-file", "--block-size=64", *ZSTD),  # Of 16 to 128 bytes, that was best for the smallest update.
+    ("--no-whole-file", "--block-size=64", *ZSTD),  # Of 16 to 128 bytes, the best for one small step.
 )
 
 
