@@ -10,7 +10,7 @@ from typing import Protocol
 _MAX_STEPS = 64  # Keeps the power finite after months of failures.
 
 
-class Draw(Protocol):
+class JitterSource(Protocol):
     """The part of `random.Random` that jitter needs."""
 
     def random(self) -> float:
@@ -31,12 +31,12 @@ class Backoff:
     factor: float = 2.0
     failures: int = field(default=0, init=False)  # calls of `failed` since the last `reset`
 
-    def delay(self, failures: int, rng: Draw | None = None) -> float:
+    def delay(self, failures: int, rng: JitterSource | None = None) -> float:
         """Return the delay after this many consecutive failures; `first` for one or none."""
         delay: float = min(self.longest, self.first * self.factor ** min(max(0, failures - 1), _MAX_STEPS))
         return delay if rng is None else delay * (1 - self.jitter + 2 * self.jitter * rng.random())
 
-    def failed(self, rng: Draw | None = None) -> float:
+    def failed(self, rng: JitterSource | None = None) -> float:
         """Count a failure, and return the delay before the next attempt."""
         self.failures += 1
         return self.delay(self.failures, rng)

@@ -9,7 +9,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from ringgossip._base.backoff import Backoff, Draw
+from ringgossip._base.backoff import Backoff, JitterSource
 
 _Key = TypeVar("_Key", bound=Hashable)
 
@@ -31,7 +31,7 @@ class Breaker:
         return self.times > 0
 
     def failed(
-        self, reason: str, now: float, backoff: Backoff, threshold: int = 1, rng: Draw | None = None
+        self, reason: str, now: float, backoff: Backoff, threshold: int = 1, rng: JitterSource | None = None
     ) -> float | None:
         """Record a failure. If that opens or reopens the breaker, return for how many seconds."""
         self.failures += 1

@@ -67,7 +67,7 @@ class Journal:
         else:
             writer.submit(partial(try_write, write, line))
 
-    def tell(self, text: str, level: str = "info", /, **more: Any) -> None:
+    def log(self, text: str, level: str = "info", /, **more: Any) -> None:
         """Write a log line; the fields in `more` appear only in the JSON format."""
         self.write(note, self._line(text, level, more))
 
@@ -99,6 +99,6 @@ class _Handler(logging.Handler):
             if record.exc_info or record.exc_text:
                 trace = record.exc_text or logging.Formatter().formatException(record.exc_info or (None,) * 3)
                 text = f"{text}\n{printable_lines(trace)}"
-            self._journal.tell(text, record.levelname.lower(), logger=record.name)
+            self._journal.log(text, record.levelname.lower(), logger=record.name)
         except Exception:
             self.handleError(record)

@@ -30,7 +30,7 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
         if (data := data_of_sudo_user(options["data"], options["config_path"], named)) is not None:
             user = become_sudo_user()
-            Journal(options["log_format"]).tell(f"running as {user}, who owns the node in {data}")
+            Journal(options["log_format"]).log(f"running as {user}, who owns the node in {data}")
             options["data"] = str(data)
         return command(flags=entries | addresses, **options)
 

@@ -99,14 +99,14 @@ def _run(
             check_shares(config, (one for one in shares if one in config.share))
             for share in (one for one in shares if not one.folder.exists()):
                 share.folder.mkdir(parents=True, exist_ok=True)
-                journal.tell(f"created the folder {share.folder}")
+                journal.log(f"created the folder {share.folder}")
             for warning in narrowed_flags(config, flags):
-                journal.tell(warning, "warning")
+                journal.log(warning, "warning")
             if unsuitable := check_data_disk(config):
-                journal.tell(f"{unsuitable.text}; {unsuitable.remedy}", "warning")
+                journal.log(f"{unsuitable.text}; {unsuitable.remedy}", "warning")
         started = True
         for notice in config.notices:
-            journal.tell(f"notice: {notice}", "warning")
+            journal.log(f"notice: {notice}", "warning")
         return config
 
     context = click.get_current_context()
@@ -117,16 +117,14 @@ def _run(
         config = peer.config
         if dropped := quoted(*last_start.dropped_flags(config)):
             text = f"the previous start had {dropped}, which this one lacks"
-            journal.tell(
-                f"{text}: to keep using these folders as before, restart with those flags", "warning"
-            )
+            journal.log(f"{text}: to keep using these folders as before, restart with those flags", "warning")
         given = dict(context.params)
         if config.origin("advertise") == EARLIER_RUN:
             given["advertise"] = ",".join(map(str, config.advertise))
         words = last_start.command_of(str(context.command.name), given, flags, config.data)
         if file := last_start.dropped_config(words, config.data):
             text = f"the previous start read {file}, and this one lacks its settings"
-            journal.tell(f"{text}: to keep them, restart with --config {quoted(file)}", "warning")
+            journal.log(f"{text}: to keep them, restart with --config {quoted(file)}", "warning")
         last_start.record(config.data, last_start.with_earlier_folders(words, config))
         on_open(peer)
 
@@ -138,7 +136,7 @@ def _run(
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
             raise
-        journal.tell(str(error), "error")
+        journal.log(str(error), "error")
         return error.exit_code
     finally:
         discard_unwritable()
@@ -252,10 +250,10 @@ class _PeerRunner:
                 await self._await_stop_or_token(peer)
                 stops = self._stop_requested.is_set()
                 if stops:
-                    self._manager.tell("STOPPING=1", "STATUS=leaving")
+                    self._manager.notify("STOPPING=1", "STATUS=leaving")
                     # `drain_seconds` may have been raised beyond the unit's `TimeoutStopSec`.
                     extension = round((self._config.drain_seconds + _STOP_MARGIN) * 1e6)
-                    self._manager.tell(f"EXTEND_TIMEOUT_USEC={extension}")
+                    self._manager.notify(f"EXTEND_TIMEOUT_USEC={extension}")
                     await self._hand_over(peer)
                 # Flush the pending events, but do not block on a reader that has stopped.
                 events.close()
@@ -281,7 +279,7 @@ class _PeerRunner:
         warnings: list[str] = []
 
         def log(text: str, level: str) -> None:
-            self._journal.tell(text, level)
+            self._journal.log(text, level)
             if level != "info":
                 warnings.append(text)
 
@@ -292,7 +290,7 @@ class _PeerRunner:
         import trio
 
         async def await_token() -> None:
-            self._journal.tell(f"rejoining with the new token {await self._joining.new_token(peer.orders)}")
+            self._journal.log(f"rejoining with the new token {await self._joining.new_token(peer.orders)}")
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -318,7 +316,7 @@ class _PeerRunner:
         if peer.monitor.other_seeds and not has_answer:
             seeds = ", ".join(map(str, self._config.seeds)) or "the known addresses"
             text = f"alone: no member answers at {seeds} yet; is one running there, with its TCP port open?"
-            self._journal.tell(f"{text} Or, {THROUGH_ANOTHER_MEMBER}", "warning")
+            self._journal.log(f"{text} Or, {THROUGH_ANOTHER_MEMBER}", "warning")
 
     async def _reload(self, peer: "Peer") -> None:
         """Reload the configuration on every SIGHUP; if it is invalid, keep the old one."""
@@ -327,19 +325,19 @@ class _PeerRunner:
                 changed, waiting = peer.reload(self._load())
             except (RinggossipError, OSError) as error:  # Our working folder may have been deleted.
                 for line in str(error).splitlines():
-                    self._journal.tell(f"not reloaded: {line}", "error")
+                    self._journal.log(f"not reloaded: {line}", "error")
                 continue
             except ImportError as error:  # The first reload imports modules, perhaps of a later release.
                 peer.note_fault("a reload", error)
                 continue
             self._config = peer.config
-            self._journal.tell(f"reloaded: {', '.join(changed) or 'no reloadable key has changed'}")
+            self._journal.log(f"reloaded: {', '.join(changed) or 'no reloadable key has changed'}")
             if waiting:
-                self._journal.tell(f"restart required for: {', '.join(waiting)}")
+                self._journal.log(f"restart required for: {', '.join(waiting)}")
 
     def _announce(self, peer: "Peer") -> None:
         data = self._config.data.absolute()
-        self._manager.tell("READY=1", f"STATUS={peer.name} at {peer.address}")
+        self._manager.notify("READY=1", f"STATUS={peer.name} at {peer.address}")
         if self._as_json:
             ready = {"event": "Ready", "name": peer.name, "address": str(peer.address), "data": str(data)}
             self._journal.write(print_json, ready)
@@ -363,8 +361,8 @@ class _PeerRunner:
         from ringgossip.cli.event_text import level, sentence
 
         async def log(text: str, level: str, fields: Mapping[str, Any]) -> None:
-            tell = partial(self._journal.tell, text, level, **fields)
-            await trio.to_thread.run_sync(tell, abandon_on_cancel=True)
+            log_line = partial(self._journal.log, text, level, **fields)
+            await trio.to_thread.run_sync(log_line, abandon_on_cancel=True)
 
         async def log_summaries() -> None:
             while True:

@@ -114,7 +114,7 @@ def start_command(
     check_replacement(draft)
     ours = _create_what_is_missing(draft, path)
     if warning:
-        journal.tell(warning, "warning")
+        journal.log(warning, "warning")
     invitation = _Invitation(draft.data, ours, rights, journal, quiet=as_json)
     invitation.default_may = _default_may(draft)
     invitation.check_rights()
@@ -204,7 +204,7 @@ class _Invitation:
         """`rights` are those that the user gave. With `quiet`, standard output is reserved for events."""
         self._data, self._file, self._authority = data, data / JOIN_TOKEN, data / AUTHORITY
         self._ours, self._rights, self._journal = ours, rights, journal
-        self._say = journal.tell if quiet else partial(try_write, say)
+        self._say = journal.log if quiet else partial(try_write, say)
         self._token: Token | None = None
         self.default_may: Rights = DEFAULT_RIGHTS
         self.mirrored: Mapping[str, tuple[str, ...]] = {}  # the flags to suggest for the other machines
@@ -275,7 +275,7 @@ class _Invitation:
             needed = rights_text(tuple(dict.fromkeys((*(rights[right] or ()), *kinds))))
             theirs, ours = ("publish", "delivers") if right == "may" else ("read", "shares")
             swapped = "if this machine writes them, use --mirror or --share instead; " * (right == "may")
-            self._journal.tell(
+            self._journal.log(
                 f"joining machines may not {theirs} the {', '.join(kinds)} that this one {ours}: {swapped}"
                 f"to allow it, give them the token that `ringgossip token --{quoted(right)} "
                 f"{quoted(needed)}` makes",
@@ -290,7 +290,7 @@ class _Invitation:
                 )
 
     def _warn(self, text: str) -> None:
-        self._journal.tell(text, "warning")
+        self._journal.log(text, "warning")
 
 
 def _as_set(rights: Rights) -> frozenset[str] | None:

@@ -14,7 +14,7 @@ class ServiceManager:
         # Unset the variable so that child processes cannot send notifications as this service.
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
 
-    def tell(self, *words: str) -> None:
+    def notify(self, *words: str) -> None:
         """Send assignments such as `READY=1`."""
         if not self._address:
             return

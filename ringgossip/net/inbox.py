@@ -164,7 +164,7 @@ class Inbox:
         question = self._asked.get(head.request)
         if verdict.good and question is not None:
             body = AcceptBody(peer, head.request, question.root, head.chunk, head.total, b"")
-            self._tell(body, True, None)
+            self._report_chunk(body, True, None)
 
     # --- common -------------------------------------------------------------------------------
 
@@ -207,9 +207,9 @@ class Inbox:
         """Report a stored body as a whole, and any other chunk by chunk."""
         for part in [body] if verdict.good else body.split():
             good = part.index not in verdict.wrong if verdict.wrong else verdict.good
-            self._tell(part, good, verdict.problem)
+            self._report_chunk(part, good, verdict.problem)
 
-    def _tell(self, body: AcceptBody, good: bool | None, problem: str | None) -> None:
+    def _report_chunk(self, body: AcceptBody, good: bool | None, problem: str | None) -> None:
         core, now = self._host.core, trio.current_time()
         if good:
             effects = core.chunk_stored(body.peer, body.request, body.root, body.index, body.length, now)

@@ -32,12 +32,12 @@ from ringgossip.protocol.core import Dial, LinkId, SendChunk
 from ringgossip.wire.codec import FrameReader, UnknownMessage, decode, encode, pack_frame
 from ringgossip.wire.messages import (
     BodyLane,
-    BridgeOffered,
-    BridgeWanted,
     ChunkPiece,
     Hello,
     Interest,
     Message,
+    RelayOffered,
+    RelayWanted,
     RoundTrip,
     SegmentsReceived,
     StreamsWanted,
@@ -92,7 +92,7 @@ class Link:
         self.address = address
         self.way = way  # The route that we dialled; None if the peer dialled us.
         self.dialled = way is not None
-        self.bridged = way is not None and way.route.name == "relay"  # relayed by a third member
+        self.is_relayed = way is not None and way.route.name == "relay"
         # The member's IP address; behind a proxy or a tunnel, the host that we asked for.
         is_direct = way is not None and way.route.name in ("direct", "https")
         self.remote_host = peer_host(stream.socket) if is_direct else address.host
@@ -490,7 +490,7 @@ class Link:
                 self.streams.hear(message, now)
             elif isinstance(message, RoundTrip):
                 self._round_trip(message)
-            elif isinstance(message, (BridgeWanted, BridgeOffered)):
+            elif isinstance(message, (RelayWanted, RelayOffered)):
                 if self.on_relay_message is not None:
                     self.on_relay_message(self, message)
             else:

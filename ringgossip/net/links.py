@@ -37,13 +37,13 @@ from ringgossip.net.outbox import ChunkReader, Outbox
 from ringgossip.net.path import BlackHoles, peer_host
 from ringgossip.net.ports import plain_address
 from ringgossip.net.routes import Ranking, Route, RouteDown
-from ringgossip.net.routes.direct import GREETING, DirectRoute, knock
+from ringgossip.net.routes.direct import GREETING, DirectRoute, dial_back
 from ringgossip.net.routes.relay import LEG, Relays
 from ringgossip.net.sockets import Resolver, is_literal, receive_exactly
 from ringgossip.net.streams import StreamBudget
 from ringgossip.net.thread_pools import Workers
 from ringgossip.net.tls import HANDSHAKE_TIMEOUT, Handshaker, HttpsPort, Refused, TlsStream, Verified
-from ringgossip.protocol.core import Dial, Knock, LinkId, SendChunk, Tell
+from ringgossip.protocol.core import Dial, DialBack, Emit, LinkId, SendChunk
 from ringgossip.protocol.membership.node_metadata import NEAREST
 from ringgossip.wire.codec import encode, pack_frame
 from ringgossip.wire.messages import GetChunks, Interest, Message, merged
@@ -211,7 +211,7 @@ class Links:
         self._limiter = AcceptLimiter()
         self._budget = StreamBudget(streams or Streams(), has_threads=readers.mailbox.executor is None)
         self._dials = trio.CapacityLimiter(MAX_DIALS)
-        self.bridges = Relays(host=host, current=self.current, accept=self._accept_relayed, nursery=nursery)
+        self.relays = Relays(host=host, current=self.current, accept=self._accept_relayed, nursery=nursery)
         self._starvation_logged_at = -math.inf
         self._rest: trio.CancelScope | None = None  # the idle sleep of `watch`
         self._framed: tuple[Message, bytes] | None = None
@@ -331,7 +331,7 @@ class Links:
             self._starvation_logged_at = now
             what = (error.strerror or str(error)).lower()
             reason = f"no link can be accepted: {what}; raise ulimit -n, or close what else is open"
-            self._host.perform([Tell(StorageTrouble(reason))])
+            self._host.perform([Emit(StorageTrouble(reason))])
 
     async def _accept(
         self, sock: socket.socket, address: Address, limiter: AcceptLimiter, web: HttpsPort | None
@@ -358,8 +358,8 @@ class Links:
         if isinstance(opened, Refused):
             # A client that connects and disconnects also counts as unauthenticated.
             core = self._host.core
-            tell = core.packet_refused if not opened.keyless else core.outsider_refused
-            self._host.perform(tell(str(address), opened.reason, trio.current_time()))
+            on_refused = core.packet_refused if not opened.keyless else core.outsider_refused
+            self._host.perform(on_refused(str(address), opened.reason, trio.current_time()))
             return
         if isinstance(opened, TlsStream):
             assert web is not None
@@ -386,9 +386,9 @@ class Links:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
                 words = await receive_exactly(sock, len(MAGIC) + 1 + TOKEN_BYTES)
                 if words[:-TOKEN_BYTES] == GREETING:
-                    return self._answer_knock(sock, words[-TOKEN_BYTES:])
+                    return self._answer_dial_back(sock, words[-TOKEN_BYTES:])
                 if words[:-TOKEN_BYTES] == LEG:
-                    await self.bridges.arrived(sock, words[-TOKEN_BYTES:])
+                    await self.relays.arrived(sock, words[-TOKEN_BYTES:])
                     attached = True
                     return None
                 letter, token = words[len(MAGIC) : -TOKEN_BYTES], words[-TOKEN_BYTES:]
@@ -409,9 +409,9 @@ class Links:
         """Accept a link that is relayed by a third member."""
         opened = await self._handshaker.run_handshake(sock, address, server=True)
         if isinstance(opened, Verified):
-            await self._run_link(opened, address, bridged=True)
+            await self._run_link(opened, address, is_relayed=True)
 
-    def _answer_knock(self, sock: socket.socket, token: bytes) -> Refused | None:
+    def _answer_dial_back(self, sock: socket.socket, token: bytes) -> Refused | None:
         """Answer a dial-back that we requested, proving to the member that it reached us."""
         answer = self._host.core.query.dial_back_reply(token)
         if not answer:
@@ -434,17 +434,17 @@ class Links:
             return
         await self._run_link(opened, address, way)
 
-    def knock(self, effect: Knock) -> None:
-        """Dial a member back at an address to check that it is reachable; the core gets `knocked`."""
-        self._nursery.start_soon(self._contained, effect.address, self._knock, effect)
+    def dial_back(self, effect: DialBack) -> None:
+        """Dial a member back at an address to check that it is reachable; the core gets `dialled_back`."""
+        self._nursery.start_soon(self._contained, effect.address, self._dial_back, effect)
 
-    async def _knock(self, effect: Knock) -> None:
+    async def _dial_back(self, effect: DialBack) -> None:
         routes = self._ranking.order(Dial(effect.address, None), trio.current_time())
         to_address = [route for route in routes if not route.rests]  # ssh and relays bypass the address.
         async with self._dials:
-            reason = await knock(effect.address, effect.token, to_address)
+            reason = await dial_back(effect.address, effect.token, to_address)
         core, now = self._host.core, trio.current_time()
-        self._host.perform(core.knocked(effect.peer, effect.request, reason, int(time.time()), now))
+        self._host.perform(core.dialled_back(effect.peer, effect.request, reason, int(time.time()), now))
 
     async def _connect(self, dial: Dial) -> tuple[Verified | Refused, DialedRoute | None]:
         """Try the routes in order until a member accepts us, or refuses us with a reason."""
@@ -507,7 +507,7 @@ class Links:
     def _route_failed(self, route: Route, dial: Dial, reason: str, itself: bool = False) -> None:
         """Deprioritise a route for a while; report it once if the route `itself` is down for all peers."""
         if self._ranking.failed(route, dial, reason, trio.current_time(), itself) and itself:
-            self._host.perform([Tell(RouteUnavailable(route.name, reason))])
+            self._host.perform([Emit(RouteUnavailable(route.name, reason))])
 
     async def shorten(self) -> None:
         """Periodically try to move links from a fallback route to a cheaper one, forever."""
@@ -587,7 +587,7 @@ class Links:
     # --- links ----------------------------------------------------------------------------------------
 
     async def _run_link(
-        self, opened: Verified, address: Address, way: DialedRoute | None = None, bridged: bool = False
+        self, opened: Verified, address: Address, way: DialedRoute | None = None, is_relayed: bool = False
     ) -> None:
         host = peer_host(opened.stream.socket)
         self._linked(host, way is not None and way.dial.peer is None)
@@ -601,8 +601,8 @@ class Links:
         )
         shared = self._host, self._inbox, outbox, self._budget, self._black_holes
         link = Link(number, opened.stream, opened.reader, certificate, address, way, *shared)
-        link.on_relay_message = self.bridges.hear
-        link.bridged |= bridged
+        link.on_relay_message = self.relays.hear
+        link.is_relayed |= is_relayed
         self._links[number] = link
         self._current.setdefault(link.peer, []).append(link)
         self._host.perform(

@@ -156,7 +156,7 @@ class Collector:
         assert process.stdin is not None and process.stdout is not None
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._tell, process.stdin)
+                nursery.start_soon(self._send_orders, process.stdin)
                 await self._read_reports(process.stdout)
                 nursery.cancel_scope.cancel()
             return await process.wait()
@@ -170,7 +170,7 @@ class Collector:
                     await process.wait()
                 await process.stdout.aclose()
 
-    async def _tell(self, orders: trio.abc.SendStream) -> None:
+    async def _send_orders(self, orders: trio.abc.SendStream) -> None:
         settings = self._settings
         first = {
             "folder": str(self._engine.store.data / FOLDER),

@@ -32,20 +32,20 @@ from ringgossip.protocol.core import (
     CheckLocation,
     Drop,
     Effect,
+    Emit,
     Evict,
     Finalise,
     FindPages,
     Persist,
     PersistCertificate,
+    PersistFlag,
     PersistSpent,
-    Remember,
     Reserve,
     Send,
     SendArchived,
     SendLocation,
     SendPages,
     SendPledges,
-    Tell,
     VerifyCopy,
     VerifyRecords,
 )
@@ -55,7 +55,7 @@ from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.incoming.spares import SPARE_FROM
 from ringgossip.storage.store import ChunkMissing, Store
-from ringgossip.wire.messages import Busy, NoChunks, Page, Placed, Records
+from ringgossip.wire.messages import Busy, NoChunks, Page, Records, SharedPath
 
 _MAX_PAGE_READS = 256  # pending manifest pages per peer. A save of small files requests one for each.
 _MAX_BATCH = 256  # Most records, and most certificates, written in one index transaction.
@@ -127,7 +127,7 @@ class DiskEffects:
             SendPledges: self.send_pledges,
             SendLocation: self.send_location,
             CheckLocation: self.check_location,
-            Remember: self.remember,
+            PersistFlag: self.remember,
             PersistSpent: self.persist_spent,
         }
 
@@ -234,7 +234,7 @@ class DiskEffects:
         self._unkept.append(effect.certificate)
         self._write_more()
 
-    def remember(self, effect: Remember) -> None:
+    def remember(self, effect: PersistFlag) -> None:
         """Store a flag that a user set on an artifact, with no reply to the core."""
         self._pools.index.submit(
             lambda: self._store.remember(effect.key, effect.flag, effect.sequence), _nothing, self._failed
@@ -452,7 +452,7 @@ class DiskEffects:
         place = self._shared.place_of(path)
         # A path that is not printable, or too long for a message, is sent as empty.
         sendable = place.isprintable() and len(place.encode(errors="replace")) <= 4096
-        self._perform([Send(effect.peer, Placed(effect.entry, place if sendable else ""), LINK)])
+        self._perform([Send(effect.peer, SharedPath(effect.entry, place if sendable else ""), LINK)])
 
     def check_location(self, effect: CheckLocation) -> None:
         """Check that another member's file on the shared disk is readable here and matches its record."""
@@ -500,7 +500,7 @@ class DiskEffects:
         self._perform(self._error_effects(reason))
 
     def _error_effects(self, reason: str) -> list[Effect]:
-        return [Tell(StorageTrouble(reason))]
+        return [Emit(StorageTrouble(reason))]
 
 
 @lru_cache(maxsize=256)

@@ -56,16 +56,16 @@ from ringgossip.protocol.core import (
     CloseLink,
     CompareGames,
     Dial,
+    DialBack,
     DrainAnswered,
     Effect,
-    Knock,
+    Emit,
     Published,
     PublishRefused,
     Send,
     SendChunk,
     Stop,
     SyncAnswered,
-    Tell,
     UseBucket,
 )
 from ringgossip.protocol.membership.node_metadata import MemberFacts
@@ -384,7 +384,7 @@ class Engine:
 
     def report_storage_error(self, reason: str) -> None:
         """Emit a `StorageTrouble` event. Thread-safe."""
-        self._mailbox.post(lambda: self.perform([Tell(StorageTrouble(reason))]))
+        self._mailbox.post(lambda: self.perform([Emit(StorageTrouble(reason))]))
 
     def _table(self) -> dict[type, Callable[[Any], None]]:
         answer = self.pending.answer
@@ -393,7 +393,7 @@ class Engine:
             Send: self._send,
             SendChunk: lambda effect: self.links.send_chunk(effect),
             Dial: lambda effect: self.links.dial(effect),
-            Knock: lambda effect: self.links.knock(effect),
+            DialBack: lambda effect: self.links.dial_back(effect),
             CloseLink: lambda effect: self.links.close(effect.link, effect.reason),
             CheckCopy: lambda effect: self._start(self.copies.check, effect),
             CompareGames: lambda effect: self._start(self.copies.compare, effect),
@@ -404,7 +404,7 @@ class Engine:
             SyncAnswered: self._synced,
             DrainAnswered: lambda effect: answer(effect.ticket, effect.report),
             ChangeKeys: self._change_keys,
-            Tell: lambda effect: self.events.tell(effect.event),
+            Emit: lambda effect: self.events.emit(effect.event),
             Stop: lambda effect: self.stop(effect.reason),
         }
 

@@ -82,7 +82,7 @@ class EventBus:
         """Call `subscriber`, a part of the peer, with every event before any listener gets it."""
         self._subscribers.append(subscriber)
 
-    def tell(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Deliver an event to all listeners, and wake the tasks that wait in `changed`."""
         for subscriber in self._subscribers:
             subscriber(event)

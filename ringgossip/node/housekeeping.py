@@ -37,7 +37,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.core import Effect, Tell
+from ringgossip.protocol.core import Effect, Emit
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.changed_replicas import Verdict
 from ringgossip.storage.store import Store
@@ -141,7 +141,7 @@ class Housekeeping:
             except OperationFailed as error:  # no worker thread could be started
                 reason = str(error)
             if reason is not None:
-                self._host.perform([Tell(StorageTrouble(reason))])
+                self._host.perform([Emit(StorageTrouble(reason))])
             await trio.sleep(self._folder_interval)
 
     # --- certificate ------------------------------------------------------------------------
@@ -157,7 +157,7 @@ class Housekeeping:
             found = expiry(self._certificate, left, self._credentials)
             if found and (has_expired != had_expired or now >= warned_at + _WARN_INTERVAL):
                 warned_at, had_expired = now, has_expired
-                self._host.perform([Tell(CertificateExpires(not_after, found.message))])
+                self._host.perform([Emit(CertificateExpires(not_after, found.message))])
             await trio.sleep(
                 CERTIFICATE_INTERVAL if has_expired else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
             )

@@ -49,7 +49,7 @@ from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
 from ringgossip.node.waiting_updates import retry_when_closed
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.core import Tell
+from ringgossip.protocol.core import Emit
 from ringgossip.protocol.flag_rows import is_of_other_authority
 from ringgossip.storage.files.private_folders import stated
 from ringgossip.storage.store import Store
@@ -197,7 +197,7 @@ async def _opened(
                     watch_termination,
                     settings.termination,
                     peer.termination_noticed,
-                    lambda event: engine.perform([Tell(event)]),
+                    lambda event: engine.perform([Emit(event)]),
                 )
                 for what, work in (
                     ("watching published files", partial(watch_sources, engine, shares.needs_copy)),

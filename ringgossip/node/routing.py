@@ -35,7 +35,7 @@ def routes_of(
 
     def is_linked(node: str) -> bool:
         """Return whether we have a link to `node` without a relay, so that no ssh tunnel is needed."""
-        return any(link.certificate.name == node and not link.bridged for link in links().all())
+        return any(link.certificate.name == node and not link.is_relayed for link in links().all())
 
     direct = DirectRoute(resolver, black_holes)
     routes: list[Route] = [direct, HttpsRoute(direct, port_of)]
@@ -44,5 +44,5 @@ def routes_of(
         routes += [proxy, HttpsRoute(proxy, port_of, name="proxy-https")]
     if config.ssh:
         routes.append(SshRoute(config.ssh, config.data, query.name_of, is_linked, nursery))
-    relay = RelayRoute(lambda: links().bridges, lambda: links().all(), query.can_use_relay, query.is_relay)
+    relay = RelayRoute(lambda: links().relays, lambda: links().all(), query.can_use_relay, query.is_relay)
     return [*routes, relay]

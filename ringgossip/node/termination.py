@@ -33,12 +33,12 @@ Notice = tuple[str, float | None]
 async def watch_termination(
     termination: Termination,
     noticed: Callable[[str, float | None], Awaitable[None]],
-    tell: Callable[[Event], None],
+    emit: Callable[[Event], None],
     silence: float = _SILENCE,
 ) -> None:
     """Run `noticed` for every new notice; return at once if no source of notices is configured.
 
-    If the provider gives no valid answer for `silence` seconds, emit one event through `tell`.
+    If the provider gives no valid answer for `silence` seconds, emit one event through `emit`.
     """
     async with trio.open_nursery() as nursery:
 
@@ -46,7 +46,7 @@ async def watch_termination(
             nursery.start_soon(noticed, text, seconds)  # Polling goes on during a drain.
 
         for poll in _pollers(termination):
-            nursery.start_soon(_watch, poll, termination.every_seconds, start, tell, silence)
+            nursery.start_soon(_watch, poll, termination.every_seconds, start, emit, silence)
 
 
 def _pollers(termination: Termination) -> list[Callable[[], list[Notice]]]:
@@ -65,7 +65,7 @@ async def _watch(
     poll: Callable[[], list[Notice]],
     interval: float,
     noticed: Callable[[str, float | None], None],
-    tell: Callable[[Event], None],
+    emit: Callable[[Event], None],
     silence: float,
 ) -> None:
     seen: set[str] = set()
@@ -76,7 +76,7 @@ async def _watch(
         except OperationFailed as error:
             if answered is not None and trio.current_time() - answered >= silence:
                 answered = None
-                tell(TerminationNoticesUnavailable(str(error)))
+                emit(TerminationNoticesUnavailable(str(error)))
         else:
             answered = trio.current_time()
             for text, seconds in notices:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from ringgossip.content.catalog import Catalog
 from ringgossip.identity import PeerId
 from ringgossip.protocol.cluster_clock import ClusterClock
-from ringgossip.protocol.core import Draw, Signer
+from ringgossip.protocol.core import RandomSource, Signer
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.connections import Dialing, Unsent
@@ -39,7 +39,7 @@ class Context:
     signer: Signer
     started_at: float
     settings: ProtocolSettings  # as at the start; `rules.settings` follows reloads
-    rng: Draw
+    rng: RandomSource
 
     # Members and links.
     membership: Membership

@@ -10,7 +10,7 @@ results of slow effects come back as inputs of `PeerCore`:
 
     Dial(address, peer)          link_opened(link, peer, certificate, address, dialled, now)
                                  | dial_failed(address, peer, reason, now)
-    Knock(address, peer, ...)    knocked(peer, request, reason or empty, Unix seconds, now)
+    DialBack(address, peer, ...) dialled_back(peer, request, reason or empty, Unix seconds, now)
     (a link closes)              link_broken(link, reason, now)
     Send(to, message, lane)      at the other side: receive(message, sender, source, now)
     SendPages(...)               (the driver sends the Page messages itself)
@@ -41,7 +41,7 @@ results of slow effects come back as inputs of `PeerCore`:
     CheckCopy(ticket, ...)       copy_checked(ticket, intact or an error, now)
     CompareGames(record, ...)    games_compared(record, missing game or () or None, problem, now)
     UseBucket(ticket, job)       bucket_done(ticket, result, now); see `bucket/jobs.py`
-    SendLocation(peer, entry, ...)  (the driver sends the Placed message itself)
+    SendLocation(peer, entry, ...)  (the driver sends the SharedPath message itself)
 
 User commands are answered by effects that carry the command's ticket:
 
@@ -112,7 +112,7 @@ class Dial:
 
 
 @frozen
-class Knock:
+class DialBack:
     """Dial back on behalf of `peer`: connect to `address`, present `token`, and check the reply."""
 
     address: Address
@@ -407,7 +407,7 @@ class PublishRefused:
 
 
 @frozen
-class Remember:
+class PersistFlag:
     """Persist a flag for one artifact. `sequence` is the flag's value; 0 deletes the flag."""
 
     key: ArtifactKey
@@ -435,7 +435,7 @@ class ChangeKeys:
 
 
 @frozen
-class Spent:
+class BudgetUsed:
     """Bytes used of the daily and monthly budgets. `day` counts days since 1970-01-01 UTC."""
 
     day: int = 0
@@ -447,7 +447,7 @@ class Spent:
 class PersistSpent:
     """Persist the byte budget usage. There is no result."""
 
-    spent: Spent
+    spent: BudgetUsed
 
 
 @frozen
@@ -475,7 +475,7 @@ class Answered:
 
 
 @frozen
-class Tell:
+class Emit:
     """Emit an event to the application."""
 
     event: Event
@@ -490,7 +490,7 @@ class Stop:
 
 Effect = (
     Dial
-    | Knock
+    | DialBack
     | CloseLink
     | Send
     | SendPages
@@ -516,7 +516,7 @@ Effect = (
     | UseBucket
     | Published
     | PublishRefused
-    | Remember
+    | PersistFlag
     | PersistSpent
     | ArchiveRecords
     | SendArchived
@@ -524,7 +524,7 @@ Effect = (
     | SyncAnswered
     | DrainAnswered
     | Answered
-    | Tell
+    | Emit
     | Stop
 )
 
@@ -844,7 +844,7 @@ class Machine(Protocol):
         """Return when `wake` must next be called, on the clock of `now`; `NEVER` if no timer is set."""
 
 
-class Draw(Protocol):
+class RandomSource(Protocol):
     """The subset of `random.Random` that state machines use; stable across Python versions."""
 
     def random(self) -> float:
@@ -901,7 +901,7 @@ class Restored:
     certificates: tuple[bytes, ...]
     holdings: tuple[Record, ...]
     flags: tuple[tuple[ArtifactKey, str, int], ...] = ()
-    spent: Spent = Spent()  # bytes already used of the daily and monthly send budgets
+    spent: BudgetUsed = BudgetUsed()  # bytes already used of the daily and monthly send budgets
     keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
     history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history

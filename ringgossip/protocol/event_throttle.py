@@ -3,7 +3,7 @@
 from ringgossip._base.bounded import put_newest
 from ringgossip.events import Event, StrangerRefused
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import NEVER, Effect, LimitHit, Notice, Tell
+from ringgossip.protocol.core import NEVER, Effect, Emit, LimitHit, Notice
 
 _MAX_SUBJECTS = 256
 
@@ -23,7 +23,7 @@ class EventThrottle:
         self._pause = pause
         self._emitted_at: dict[tuple[str, str], float] = {}
 
-    def tell(self, subject: str, event: Event, now: float) -> list[Effect | Notice]:
+    def emit(self, subject: str, event: Event, now: float) -> list[Effect | Notice]:
         """Emit `event`, unless one of its type was emitted recently for this subject."""
         key = (subject, type(event).__name__)
         last = self._emitted_at.get(key)
@@ -38,7 +38,7 @@ class EventThrottle:
             del self._emitted_at[oldest]
         self._emitted_at.pop(key, None)
         self._emitted_at[key] = now
-        return [Tell(event)]
+        return [Emit(event)]
 
 
 class LimitsHit:
@@ -92,7 +92,7 @@ class RefusalSummary:
         self._count = 0
         self._hosts.clear()
         self._reasons.clear()
-        return [Tell(event)]
+        return [Emit(event)]
 
     def next_wakeup(self) -> float:
         """Return when the next summary is due."""

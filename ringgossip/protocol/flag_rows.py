@@ -32,7 +32,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.extension import claimed_by
-from ringgossip.protocol.core import Remember
+from ringgossip.protocol.core import PersistFlag
 
 FlagRows = Iterable[tuple[ArtifactKey, str, int]]
 
@@ -65,9 +65,9 @@ def expiry_horizon(rows: FlagRows) -> int:
     return next((number for _, flag, number in rows if flag == _HORIZON), 0)
 
 
-def store_expiry_horizon(until: int) -> Remember:
+def store_expiry_horizon(until: int) -> PersistFlag:
     """Persist the Unix time up to which records have expired."""
-    return Remember(_THIS_NODE, _HORIZON, until)
+    return PersistFlag(_THIS_NODE, _HORIZON, until)
 
 
 def replaced_models(rows: FlagRows) -> dict[str, int]:
@@ -76,9 +76,9 @@ def replaced_models(rows: FlagRows) -> dict[str, int]:
     return {key.name: ranks[key] for key in sorted(ranks, key=ranks.__getitem__)}
 
 
-def store_replaced_model(digest: str, rank: int) -> Remember:
+def store_replaced_model(digest: str, rank: int) -> PersistFlag:
     """Persist that a model was overwritten; 0 deletes the row."""
-    return Remember(_THIS_NODE._replace(name=digest), _REPLACED, rank)
+    return PersistFlag(_THIS_NODE._replace(name=digest), _REPLACED, rank)
 
 
 class Newcomer(IntEnum):
@@ -95,9 +95,9 @@ def newcomer(rows: FlagRows) -> Newcomer:
     return next((state for state in Newcomer if state == number), Newcomer.NO)
 
 
-def store_newcomer(state: Newcomer) -> Remember:
+def store_newcomer(state: Newcomer) -> PersistFlag:
     """Persist whether the first comparison of catalogs is still to come."""
-    return Remember(_THIS_NODE, _NEWCOMER, int(state))
+    return PersistFlag(_THIS_NODE, _NEWCOMER, int(state))
 
 
 def is_of_other_authority(rows: FlagRows, public_key: bytes) -> bool:
@@ -105,9 +105,9 @@ def is_of_other_authority(rows: FlagRows, public_key: bytes) -> bool:
     return _numbers(rows, _AUTHORITY).get(_THIS_NODE) not in (None, store_authority(public_key).sequence)
 
 
-def store_authority(public_key: bytes) -> Remember:
+def store_authority(public_key: bytes) -> PersistFlag:
     """Persist to which cluster the index belongs."""
-    return Remember(_THIS_NODE, _AUTHORITY, int.from_bytes(public_key[:6], "big"))
+    return PersistFlag(_THIS_NODE, _AUTHORITY, int.from_bytes(public_key[:6], "big"))
 
 
 # --- members ----------------------------------------------------------------------------------
@@ -123,9 +123,9 @@ def extension_orders(rows: FlagRows) -> list[bytes]:
     return found
 
 
-def store_extension_order(packed: bytes, in_force: bool) -> Remember:
+def store_extension_order(packed: bytes, in_force: bool) -> PersistFlag:
     """Persist or delete an order that extends a join token."""
-    return Remember(ArtifactKey("", "", packed.hex()), _EXTENSION, int(in_force))
+    return PersistFlag(ArtifactKey("", "", packed.hex()), _EXTENSION, int(in_force))
 
 
 class MemberRow(NamedTuple):
@@ -154,9 +154,9 @@ def remembered_members(rows: FlagRows) -> dict[MemberRow, int]:
     return {MemberRow(*key): day for key, day in _numbers(rows, _MEMBER).items()}
 
 
-def store_member(member: MemberRow, day: int) -> Remember:
+def store_member(member: MemberRow, day: int) -> PersistFlag:
     """Persist a remembered member; day 0 deletes it."""
-    return Remember(ArtifactKey(*member), _MEMBER, day)
+    return PersistFlag(ArtifactKey(*member), _MEMBER, day)
 
 
 # --- artifacts --------------------------------------------------------------------------------
@@ -169,9 +169,9 @@ def pending_offers(rows: FlagRows) -> Iterator[tuple[str, ArtifactKey, int, int]
             yield flag.removeprefix(_OFFER), key, number // _PRIORITIES, number % _PRIORITIES
 
 
-def store_offer(node: str, key: ArtifactKey, sequence: int, priority: int = 0) -> Remember:
+def store_offer(node: str, key: ArtifactKey, sequence: int, priority: int = 0) -> PersistFlag:
     """Persist an offer to `node`; sequence 0, without a priority, deletes it."""
-    return Remember(key, _OFFER + node, sequence * _PRIORITIES + priority)
+    return PersistFlag(key, _OFFER + node, sequence * _PRIORITIES + priority)
 
 
 def removed_versions(rows: FlagRows) -> dict[ArtifactKey, dict[str, int]]:
@@ -191,14 +191,14 @@ def unsent_predecessors(rows: FlagRows) -> list[tuple[ArtifactKey, int]]:
     return [(key, sequence) for key, flag, sequence in rows if flag.startswith(_UNSENT)]
 
 
-def store_unsent_predecessor(key: ArtifactKey, sequence: int, is_held: bool) -> Remember:
+def store_unsent_predecessor(key: ArtifactKey, sequence: int, is_held: bool) -> PersistFlag:
     """Persist or delete the mark of such a version."""
-    return Remember(key, f"{_UNSENT}{sequence}", sequence if is_held else 0)
+    return PersistFlag(key, f"{_UNSENT}{sequence}", sequence if is_held else 0)
 
 
-def store_removed(key: ArtifactKey, version: str, reason: int) -> Remember:
+def store_removed(key: ArtifactKey, version: str, reason: int) -> PersistFlag:
     """Persist why this node removed an earlier version; reason 0 deletes the row."""
-    return Remember(key, f"{_REMOVED}{version}", reason)
+    return PersistFlag(key, f"{_REMOVED}{version}", reason)
 
 
 def first_seen(rows: FlagRows) -> dict[ArtifactKey, int]:
@@ -206,9 +206,9 @@ def first_seen(rows: FlagRows) -> dict[ArtifactKey, int]:
     return _numbers(rows, _FIRST_SEEN)
 
 
-def store_first_seen(key: ArtifactKey, milliseconds: int) -> Remember:
+def store_first_seen(key: ArtifactKey, milliseconds: int) -> PersistFlag:
     """Persist when the held version of an artifact was first seen; 0 deletes the row."""
-    return Remember(key, _FIRST_SEEN, milliseconds)
+    return PersistFlag(key, _FIRST_SEEN, milliseconds)
 
 
 def set_aside(rows: FlagRows) -> dict[ArtifactKey, int]:
@@ -216,9 +216,9 @@ def set_aside(rows: FlagRows) -> dict[ArtifactKey, int]:
     return _numbers(rows, _SET_ASIDE)
 
 
-def store_set_aside(key: ArtifactKey, sequence: int) -> Remember:
+def store_set_aside(key: ArtifactKey, sequence: int) -> PersistFlag:
     """Persist that a checkpoint was set aside after the end with this sequence; 0 deletes the row."""
-    return Remember(key, _SET_ASIDE, sequence)
+    return PersistFlag(key, _SET_ASIDE, sequence)
 
 
 def trashed(rows: FlagRows) -> dict[tuple[ArtifactKey, int], int]:
@@ -227,9 +227,9 @@ def trashed(rows: FlagRows) -> dict[tuple[ArtifactKey, int], int]:
     return {(key, int(sequence)): time for key, sequence, time in named if sequence.isdecimal()}
 
 
-def store_trashed(key: ArtifactKey, sequence: int, ended_at: int) -> Remember:
+def store_trashed(key: ArtifactKey, sequence: int, ended_at: int) -> PersistFlag:
     """Persist that a version is in the trash; the time 0 deletes the row."""
-    return Remember(key, f"{_TRASH}{sequence}", ended_at)
+    return PersistFlag(key, f"{_TRASH}{sequence}", ended_at)
 
 
 def failed_tries(rows: FlagRows) -> dict[ArtifactKey, int]:
@@ -237,6 +237,6 @@ def failed_tries(rows: FlagRows) -> dict[ArtifactKey, int]:
     return _numbers(rows, _TRIES)
 
 
-def store_failed_tries(key: ArtifactKey, tries: int) -> Remember:
+def store_failed_tries(key: ArtifactKey, tries: int) -> PersistFlag:
     """Persist the number of failed attempts to store an artifact; 0 deletes the row."""
-    return Remember(key, _TRIES, tries)
+    return PersistFlag(key, _TRIES, tries)

@@ -12,10 +12,10 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import DATAGRAM, LINK, Draw, Knock, LinkId, Out, Send
+from ringgossip.protocol.core import DATAGRAM, LINK, DialBack, LinkId, Out, RandomSource, Send
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, Knocked, KnockWanted, Message
+from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, DialBackResult, DialBackWanted, Echo, Message
 from ringgossip.wire.seal import OVERHEAD_BYTES
 
 HELPERS = 3
@@ -61,7 +61,7 @@ def datagram_size(heard: Heard) -> int | None:
 class Reachability:
     """The state machine that requests dial-backs, and performs them for other members."""
 
-    def __init__(self, *, me: PeerId, membership: Membership, dialing: Dialing, rng: Draw) -> None:
+    def __init__(self, *, me: PeerId, membership: Membership, dialing: Dialing, rng: RandomSource) -> None:
         self._me = me
         self._membership = membership
         self._dialing = dialing
@@ -70,7 +70,7 @@ class Reachability:
         self._tokens: set[bytes] = set()
         self._requests: dict[int, tuple[Heard, str]] = {}
         self._numbers: dict[int, tuple[Heard, int]] = {}
-        self._knocks: dict[PeerId, list[float]] = {}  # times of recent dial-backs per member
+        self._dial_backs: dict[PeerId, list[float]] = {}  # times of recent dial-backs per member
 
     def ask(self) -> Out:
         """Ask a few members to dial back. The results collect in `heard`."""
@@ -88,7 +88,7 @@ class Reachability:
                 heard.addresses[str(address)] = None
                 self._requests[request] = (heard, str(address))
                 self._tokens.add(token)
-                out.append(Send(peer, KnockWanted(request, str(address), token), LINK))
+                out.append(Send(peer, DialBackWanted(request, str(address), token), LINK))
             if self._membership.datagram_address(peer) is not None:
                 for length in FILLERS:
                     heard.echoes[length] = False
@@ -114,34 +114,34 @@ class Reachability:
                     heard.echoes[length] = True
             case Echo() if isinstance(source, Address):
                 return [Send(source, Echo(message.number, True, message.filler), DATAGRAM)]
-            case KnockWanted():
+            case DialBackWanted():
                 return self._asked(message, sender, now)
-            case Knocked():
+            case DialBackResult():
                 heard, address = self._requests.get(message.request, (None, ""))
                 if heard is not None and heard.peer == sender:
                     heard.addresses[address], heard.clock = message.reason, (message.clock, now)
         return []
 
-    def _asked(self, wanted: KnockWanted, sender: PeerId, now: float) -> Out:
+    def _asked(self, wanted: DialBackWanted, sender: PeerId, now: float) -> Out:
         member = self._membership.member(sender)
         try:
             address = Address.parse(wanted.address)
         except UsageError as error:
             raise PeerMisbehaved(str(error)) from None
         if member is None or address not in member.facts.addresses:
-            return [Send(sender, Knocked(wanted.request, "this address is not advertised", 0), LINK)]
-        recent = [at for at in self._knocks.pop(sender, []) if now - at < DIAL_BACK_WINDOW]
+            return [Send(sender, DialBackResult(wanted.request, "this address is not advertised", 0), LINK)]
+        recent = [at for at in self._dial_backs.pop(sender, []) if now - at < DIAL_BACK_WINDOW]
         if len(recent) < MAX_DIAL_BACKS:
             recent.append(now)
-        put_newest(self._knocks, sender, recent, _MAX_MEMBERS)
+        put_newest(self._dial_backs, sender, recent, _MAX_MEMBERS)
         if recent[-1] != now:
-            return [Send(sender, Knocked(wanted.request, "too many recent requests", 0), LINK)]
-        return [Knock(address, sender, wanted.request, wanted.token)]
+            return [Send(sender, DialBackResult(wanted.request, "too many recent requests", 0), LINK)]
+        return [DialBack(address, sender, wanted.request, wanted.token)]
 
     def dial_back_reply(self, token: bytes) -> bytes:
         """Return the reply to a dial-back token; empty if we did not issue the token."""
         return answer_to(token) if token in self._tokens else b""
 
-    def knocked(self, peer: PeerId, request: int, reason: str, clock: int) -> Out:
+    def dialled_back(self, peer: PeerId, request: int, reason: str, clock: int) -> Out:
         """Send the requester the result of a dial-back that the driver performed."""
-        return [Send(peer, Knocked(request, reason[:200], clock), LINK)]
+        return [Send(peer, DialBackResult(request, reason[:200], clock), LINK)]

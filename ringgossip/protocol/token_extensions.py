@@ -13,7 +13,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension, claimed_by, extended
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.core import LINK, Out, Send, Signer, Tell
+from ringgossip.protocol.core import LINK, Emit, Out, Send, Signer
 from ringgossip.protocol.membership.member_states import LENIENT
 from ringgossip.wire.messages import MAX_EXTENSIONS, Extensions
 
@@ -69,7 +69,7 @@ class TokenExtensions:
             for old in before.values()
             if self._orders.get(old.token) is not old
         ]
-        out += [Tell(TokenExtended(order.token, order.not_after)) for order in new]
+        out += [Emit(TokenExtended(order.token, order.not_after)) for order in new]
         message = Extensions(tuple(order.packed for order in new))
         out += [Send(peer, message, LINK) for peer in linked if peer != sender]
         return out, problem

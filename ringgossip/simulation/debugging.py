@@ -87,7 +87,23 @@ def _times(value: str) -> tuple[float, float]:
     return found
 
 
+# Earlier releases took these names in `kind=`.
+_RENAMED_MESSAGES = {
+    "KnockWanted": "DialBackWanted",
+    "Knocked": "DialBackResult",
+    "CardsWanted": "MetadataWanted",
+    "Cards": "Metadata",
+    "Vouch": "IndirectAck",
+    "SignalTold": "SignalForwarded",
+    "BridgeWanted": "RelayWanted",
+    "BridgeOffered": "RelayOffered",
+    "PlaceWanted": "SharedPathWanted",
+    "Placed": "SharedPath",
+}
+
+
 def _word(value: str) -> str:
+    value = _RENAMED_MESSAGES.get(value, value)
     known = [*KIND_NAMES, *(kind.__name__ for kind in TAGS), *EVENT_NAMES]
     if value not in known:
         close = (

@@ -14,7 +14,7 @@ from ringgossip.content.archive import Entry
 from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.core import KeyStep, Restored, Spent
+from ringgossip.protocol.core import BudgetUsed, KeyStep, Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 
 # As in `storage/`: the minimum size at which a receiver keeps a spare (an old version used as a delta base),
@@ -73,7 +73,7 @@ class Disk:
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
     archived: dict[bytes, tuple[Record, Entry]] = field(default_factory=dict)  # by record hash
     certificates: dict[bytes, None] = field(default_factory=dict)
-    spent: Spent = field(default_factory=Spent)
+    spent: BudgetUsed = field(default_factory=BudgetUsed)
     # The latest signed order for a new gossip key, and the rotation step that this peer has reached.
     keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)
     flags: dict[tuple[ArtifactKey, str], int] = field(default_factory=dict)

@@ -19,14 +19,14 @@ from ringgossip.simulation.kernel import DISK, Kernel
 from ringgossip.simulation.net.links import Body, End, Links
 from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.specs import are_alike
-from ringgossip.wire.messages import NoChunks, Placed, Records
+from ringgossip.wire.messages import NoChunks, Records, SharedPath
 
 _VERIFY_SECONDS = 0.00015  # The measured time to verify one Ed25519 signature.
 _READY_SECONDS = 0.0005
 _COMPARE_SECONDS = 0.5  # to compare two databases; long enough for something else to happen meanwhile
 
 # A copy comes or goes, or one of our records is on disk.
-Change = core.Finalise | core.Drop | core.Evict | Published | core.Remember
+Change = core.Finalise | core.Drop | core.Evict | Published | core.PersistFlag
 
 
 class DiskEffects:
@@ -137,7 +137,7 @@ class DiskEffects:
     def _persist_spent(self, effect: core.PersistSpent) -> None:
         self.disk.spent = effect.spent
 
-    def _remember(self, effect: core.Remember) -> None:
+    def _remember(self, effect: core.PersistFlag) -> None:
         self._before(effect)
         self.disk.put_flag(effect.key, effect.flag, effect.sequence)
         self.sync_soon()
@@ -259,7 +259,7 @@ class DiskEffects:
         held = None if record is None else self.disk.holdings.get((record.key, record.sequence))
         # A shared disk has a folder for each node.
         place = "" if held is None else f"{self.signer.certificate.name}/{held.path}"
-        answer: list[Effect] = [Send(effect.peer, Placed(effect.entry, place), LINK)]
+        answer: list[Effect] = [Send(effect.peer, SharedPath(effect.entry, place), LINK)]
         self.later(_READY_SECONDS, lambda now: answer)
 
     def _check_location(self, effect: core.CheckLocation) -> None:
@@ -279,7 +279,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     core.ArchiveRecords: DiskEffects._archive,
     core.SendArchived: DiskEffects._send_archived,
     core.PersistCertificate: DiskEffects._persist_certificate,
-    core.Remember: DiskEffects._remember,
+    core.PersistFlag: DiskEffects._remember,
     core.PersistSpent: DiskEffects._persist_spent,
     core.Reserve: DiskEffects._reserve,
     core.FindPages: DiskEffects._find_pages,

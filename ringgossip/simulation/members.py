@@ -20,15 +20,15 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import (
     LINK,
     NOTICES,
-    Draw,
+    Emit,
     LinkId,
     MemberDown,
     MemberUp,
     NeedLink,
     Out,
+    RandomSource,
     Send,
     Signer,
-    Tell,
 )
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Member, Membership
@@ -54,7 +54,7 @@ class MembersCore:
         settings: ProtocolSettings,
         boot: int,
         nonce: bytes,
-        rng: Draw,
+        rng: RandomSource,
         certificates: "Callable[[PeerId], NodeCertificate | None]",
     ) -> None:
         self.counters: dict[str, int] = {}
@@ -142,7 +142,7 @@ class MembersCore:
         return []
 
     def misbehaved(self, sender: PeerId, reason: str, now: float) -> Out:
-        return [Tell(PeerProtocolError(sender.hex()[:12], reason))]
+        return [Emit(PeerProtocolError(sender.hex()[:12], reason))]
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
         kind = type(message)

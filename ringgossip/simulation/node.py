@@ -22,11 +22,12 @@ from ringgossip.protocol.core import (
     ChangeKeys,
     CloseLink,
     Dial,
+    DialBack,
     DiscardBody,
     DrainAnswered,
     Effect,
+    Emit,
     KeyStep,
-    Knock,
     LinkId,
     Published,
     PublishRefused,
@@ -35,7 +36,6 @@ from ringgossip.protocol.core import (
     SendPages,
     Stop,
     SyncAnswered,
-    Tell,
     UseBucket,
 )
 from ringgossip.protocol.peer import PeerCore
@@ -443,19 +443,19 @@ class Node:
 
     # --- effects on the network ------------------------------------------------------------------
 
-    def _knock(self, effect: Knock) -> None:
+    def _dial_back(self, effect: DialBack) -> None:
         """Perform a dial-back. It succeeds if the node at the address is reachable and accepts links."""
         network, kernel = self.shared.network, self.kernel
         target = network.owner_at.get(effect.address, -1)
         found = target >= 0 and network.accepts[target] and network.reachable(self.index, target)
         delay = 2 * network.stream_delay(self.index, target) if found else self.shared.links.dial_timeout
-        kernel.at(kernel.now + delay, self.index, kernel.boot(self.index), self._knocked, effect, found)
+        kernel.at(kernel.now + delay, self.index, kernel.boot(self.index), self._dialled_back, effect, found)
 
-    def _knocked(self, effect: Knock, found: bool) -> None:
+    def _dialled_back(self, effect: DialBack, found: bool) -> None:
         if self.core is not None:
             reason = "" if found else "nobody answers"
             result = (effect.peer, effect.request, reason, int(self.clock.wall()))
-            self.give(STREAM, 9, self.core.knocked, *result)
+            self.give(STREAM, 9, self.core.dialled_back, *result)
 
     def _close_link(self, effect: CloseLink) -> None:
         for peer, ends in self._current.items():
@@ -492,7 +492,7 @@ class Node:
             self.keys, self.ended_keys = [key], [*self.ended_keys, *others]
         self.disk.keys = (effect.order, effect.step)
 
-    def _tell(self, effect: Tell) -> None:
+    def _emit(self, effect: Emit) -> None:
         self.events.append((self.kernel.now, effect.event))
         self.kernel.note(self.index, EVENT, 0, repr(effect.event))
 
@@ -522,7 +522,7 @@ class Node:
 
 PERFORM: dict[type, Callable[[Node, Any], None]] = {
     Dial: lambda node, effect: node.shared.links.dial(node, effect.address, effect.peer),
-    Knock: Node._knock,
+    DialBack: Node._dial_back,
     CloseLink: Node._close_link,
     Send: Node._send,
     SendChunk: lambda node, effect: node.bodies.read(effect),
@@ -530,7 +530,7 @@ PERFORM: dict[type, Callable[[Node, Any], None]] = {
     DiscardBody: lambda node, effect: None,  # A body that was not accepted is dropped when it ends.
     UseBucket: lambda node, effect: node.bucket_jobs.perform(effect),
     ChangeKeys: Node._change_keys,
-    Tell: Node._tell,
+    Emit: Node._emit,
     Stop: Node._stop,
     Published: Node._publication,
     PublishRefused: Node._publication,

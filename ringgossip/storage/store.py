@@ -32,7 +32,7 @@ from ringgossip.errors import StoreError
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading
 from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.catalog.authorship import UNHEARD
-from ringgossip.protocol.core import Restored, Spent
+from ringgossip.protocol.core import BudgetUsed, Restored
 from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,
@@ -338,7 +338,7 @@ class Store:
         """Persist a user's decision about an artifact as a flag; sequence 0 clears the flag."""
         self._index.ask(lambda database: tables.put_flag(database, key, flag, sequence))
 
-    def persist_spent(self, spent: Spent) -> None:
+    def persist_spent(self, spent: BudgetUsed) -> None:
         """Persist how much of the byte budgets has been used."""
         self._index.ask(lambda database: tables.put_spent(database, spent))
 

@@ -38,7 +38,7 @@ class Items:
 
 Peer = Annotated[bytes, Bytes(16, 16)]
 Hash = Annotated[bytes, Bytes(32, 32)]
-Short = Annotated[bytes, Bytes(8, 8)]
+ShortId = Annotated[bytes, Bytes(8, 8)]
 Count = Annotated[int, Whole()]
 Request = Annotated[int, Whole(2**32 - 1)]
 Packed = Annotated[bytes, Bytes(1000)]  # one encoded, signed artifact record

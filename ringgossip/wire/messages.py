@@ -25,7 +25,7 @@ from ringgossip.wire.fields import Packed as Packed
 from ringgossip.wire.fields import PackedMetadata as PackedMetadata
 from ringgossip.wire.fields import Peer as Peer
 from ringgossip.wire.fields import Request as Request
-from ringgossip.wire.fields import Short as Short
+from ringgossip.wire.fields import ShortId as ShortId
 from ringgossip.wire.fields import Text as Text
 from ringgossip.wire.fields import Whole as Whole
 from ringgossip.wire.proof import KeyProven as KeyProven
@@ -48,7 +48,7 @@ class Hello(Message):
 
     version: Annotated[int, Whole(2**16)]
     boot: Count
-    nonce: Short
+    nonce: ShortId
     meta: PackedMetadata
 
 
@@ -61,7 +61,7 @@ class DialMe(Message):
 class CatalogRoot(Message):
     """The root of the sender's catalog, when a link opens and after a comparison."""
 
-    root: Short
+    root: ShortId
 
 
 # --- membership -------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class PingRequest(Message):
 
 
 @frozen
-class Vouch(Message):
+class IndirectAck(Message):
     """Reply to `PingRequest`: the target answered with this heartbeat."""
 
     number: Request
@@ -134,7 +134,7 @@ class Gossip(Message):
 class MembersPage(Message):
     """The sender's view of all members with keys from `low` to `high`.
 
-    The receiver replies with `Cards` for what it has newer, and `CardsWanted` for what it lacks.
+    The receiver replies with `Metadata` for what it has newer, and `MetadataWanted` for what it lacks.
     """
 
     low: MemberKey
@@ -143,7 +143,7 @@ class MembersPage(Message):
 
 
 @frozen
-class CardsWanted(Message):
+class MetadataWanted(Message):
     """Requests the node metadata of members, given as concatenated member keys.
 
     For the members in `strangers`, their certificates are requested too.
@@ -154,7 +154,7 @@ class CardsWanted(Message):
 
 
 @frozen
-class Cards(Message):
+class Metadata(Message):
     """Node metadata and certificates that the receiver lacks, and states that are newer than its own."""
 
     metas: Annotated[tuple[PackedMetadata, ...], Items(100)]
@@ -245,7 +245,7 @@ class OutOfDate(Message):
 class SetRoots(Message):
     """The roots of the catalog sets that `CatalogRoot` omits, as far as the receiver knows their kinds."""
 
-    roots: Annotated[tuple[tuple[Annotated[str, Text(32)], Short], ...], Items(64)]
+    roots: Annotated[tuple[tuple[Annotated[str, Text(32)], ShortId], ...], Items(64)]
 
 
 @frozen
@@ -467,7 +467,7 @@ class EarlierOffer(Message):
 
 
 @frozen
-class SignalTold(Message):
+class SignalForwarded(Message):
     """Forwards a signal that a program reported about `node`. `kind` is a key of `events.SIGNALS`."""
 
     kind: Annotated[str, Text(64)]
@@ -540,15 +540,15 @@ class SyncDone(Message):
 
 
 @frozen
-class PlaceWanted(Message):
-    """Requests the path of this exact version on the shared disk. Reply: `Placed`."""
+class SharedPathWanted(Message):
+    """Requests the path of this exact version on the shared disk. Reply: `SharedPath`."""
 
     entry: Entry
 
 
 @frozen
-class Placed(Message):
-    """Reply to `PlaceWanted`. `place` is relative to the shared disk's root, or empty if not stored there."""
+class SharedPath(Message):
+    """Reply to `SharedPathWanted`. `place` is relative to the shared disk's root; empty if not stored."""
 
     entry: Entry
     place: Annotated[str, Text(4096)]
@@ -634,7 +634,7 @@ class Echo(Message):
 
 
 @frozen
-class KnockWanted(Message):
+class DialBackWanted(Message):
     """Requests a dial-back: connect to `address`, present `token` and report the result.
 
     `address` must be in the sender's node metadata.
@@ -646,7 +646,7 @@ class KnockWanted(Message):
 
 
 @frozen
-class Knocked(Message):
+class DialBackResult(Message):
     """The result of a dial-back. `reason` is empty on success; `clock` is the sender's Unix time."""
 
     request: Request
@@ -658,7 +658,7 @@ class Knocked(Message):
 
 
 @frozen
-class BridgeWanted(Message):
+class RelayWanted(Message):
     """Asks the receiver to relay a link to `peer`, over a second connection that starts with `token`."""
 
     peer: Peer
@@ -666,7 +666,7 @@ class BridgeWanted(Message):
 
 
 @frozen
-class BridgeOffered(Message):
+class RelayOffered(Message):
     """From a relay: `peer` wants a link, over a second connection to the relay that starts with `token`."""
 
     peer: Peer
@@ -920,12 +920,12 @@ MESSAGES: dict[int, type[Message]] = {
     10: Ping,
     11: Ack,
     12: PingRequest,
-    13: Vouch,
+    13: IndirectAck,
     14: Nack,
     15: Gossip,
     16: MembersPage,
-    17: CardsWanted,
-    18: Cards,
+    17: MetadataWanted,
+    18: Metadata,
     20: News,
     21: NewsKnown,
     30: DigestStep,
@@ -957,19 +957,19 @@ MESSAGES: dict[int, type[Message]] = {
     59: NoChunks,
     60: Offer,
     61: OfferAnswered,
-    62: SignalTold,
+    62: SignalForwarded,
     63: PledgeWanted,
     64: Pledged,
     65: SyncWanted,
     66: SyncDone,
-    67: PlaceWanted,
-    68: Placed,
+    67: SharedPathWanted,
+    68: SharedPath,
     69: ReportWanted,
     70: Report,
-    71: KnockWanted,
-    72: Knocked,
-    73: BridgeWanted,
-    74: BridgeOffered,
+    71: DialBackWanted,
+    72: DialBackResult,
+    73: RelayWanted,
+    74: RelayOffered,
     75: WallClock,
     76: VersionsWanted,
     77: EarlierOffer,

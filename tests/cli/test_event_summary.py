@@ -48,7 +48,7 @@ def test_flood_displaces_no_line_and_programs_get_every_event():
         log, program = bus.add(selects=EventSummary().passes), bus.add()
         events = [PeerLost("a"), *lost("a", 3000)]
         for event in events:
-            bus.tell(event)
+            bus.emit(event)
             assert await anext(program) == event
         bus.close()
         assert [event async for event in log] == events[:6]

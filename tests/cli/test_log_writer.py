@@ -21,7 +21,7 @@ def test_stopped_reader_blocks_no_caller_and_learns_what_it_lost(monkeypatch):
     journal = Journal()
     with journal.never_blocking():
         for text in "abcdef":
-            journal.tell(text)
+            journal.log(text)
             blocked.wait(TIMEOUT)
         written_meanwhile = list(lines)
         resumed.set()

@@ -55,7 +55,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from ringgossip.wire.codec import FrameReader, decode, pack_frame
     from ringgossip.wire.control import pack, unpack, unpack_error
     from tests.helpers.artifacts import Origin, manifest_of
-    from tests.helpers.member_network import card_of
+    from tests.helpers.member_network import metadata_of
 
     authority = create_cluster(folder / "authority", "ringrift")
     token = make_token(folder / "authority", seeds=("10.0.0.1:7946",), reads=("models",))
@@ -121,7 +121,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             decode, PeerMisbehaved, tuple(map(bytes.fromhex, json.loads(GOLDEN.read_text()).values()))
         ),
         "frames": Decoder(read_frames, PeerMisbehaved, (pack_frame(b"one") + pack_frame(b"x" * 3000),)),
-        "card": Decoder(read_meta, PeerMisbehaved, (card_of("alice").packed,)),
+        "card": Decoder(read_meta, PeerMisbehaved, (metadata_of("alice").packed,)),
         "record": Decoder(lambda data: unpack_record(data).metadata, PeerMisbehaved, (record.packed,)),
         "certificate": Decoder(NodeCertificate.parse, PeerMisbehaved, (alice.certificate.der, joined.der)),
         "grant": Decoder(Grant.parse, PeerMisbehaved, (token.grant.der,)),

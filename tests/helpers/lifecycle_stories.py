@@ -63,7 +63,7 @@ def play(text: str, seed: int = 1, *, wrong_groupings: int = 0) -> Ending:
     """Run a story, and require that every guarantee holds, and that a mirror guesses no worse than stated."""
     story = short_story(text)
     runner = Runner(story, seed, story.plan())
-    run = runner.tell()
+    run = runner.play()
     assert run.passed, run.crash or [each.detail for each in run.promises if each.broken]
     assert run.measures.get("wrong_groupings", 0) <= wrong_groupings, "a save was grouped wrongly"
     return Ending(run, runner.world, runner.users)

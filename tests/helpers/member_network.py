@@ -19,6 +19,7 @@ from ringgossip.protocol.core import (
     DATAGRAM,
     CertificateReceived,
     Dial,
+    Emit,
     HeartbeatReceived,
     LinkId,
     MemberDown,
@@ -29,7 +30,6 @@ from ringgossip.protocol.core import (
     NeedLink,
     Send,
     Stop,
-    Tell,
 )
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE
 from ringgossip.protocol.membership.member_table import Standing
@@ -67,7 +67,7 @@ class FreeSigner:
         return certificate(name, int(generation), " ".join(key))
 
 
-def card_of(
+def metadata_of(
     name: str,
     boot: int = 1000,
     version: int = 1,
@@ -119,7 +119,7 @@ class Lab:
         self.metas: dict[str, NodeMetadata] = {}
         self.machine.start(0.0)
         for name in names:
-            self.meet(card_of(name), 0.0)
+            self.meet(metadata_of(name), 0.0)
 
     @property
     def meta(self) -> NodeMetadata:
@@ -332,7 +332,7 @@ class MemberNetwork:
                 case NeedLink(peer):
                     for address in node.machine.addresses(peer)[:1]:
                         self.at(self.now + 0.003, self._dialled, node, node.life, address)
-                case Tell(event):
+                case Emit(event):
                     node.events.append((self.now, event))
                 case Stop(reason):
                     node.stopped = reason

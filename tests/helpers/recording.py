@@ -28,10 +28,10 @@ from ringgossip.protocol.core import (
     Dial,
     DiscardBody,
     Effect,
+    Emit,
     LinkId,
     Send,
     SendChunk,
-    Tell,
 )
 from ringgossip.wire.messages import Hello, Message
 from ringgossip.wire.seal import Opener, Sealer
@@ -270,7 +270,7 @@ class Node:
                     self.links.flush()
                 case SendChunk():
                     self.links.send_chunk(effect)
-                case Tell():
+                case Emit():
                     self.events.append(effect.event)
                 case CloseLink():
                     self.links.close(effect.link, effect.reason)

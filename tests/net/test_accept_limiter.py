@@ -14,7 +14,7 @@ def limiter() -> AcceptLimiter:
     return AcceptLimiter()
 
 
-def knock_in_silence(limiter: AcceptLimiter, host: str, now: float) -> int:
+def dial_back_in_silence(limiter: AcceptLimiter, host: str, now: float) -> int:
     """Try to start the maximum number of handshakes from `host`; return how many were admitted."""
     return sum(limiter.enter(host, now) for _ in range(MAX_HANDSHAKES))
 
@@ -26,24 +26,24 @@ def test_fifty_members_behind_one_address_join_at_once(limiter: AcceptLimiter) -
 
 
 def test_silent_source_gets_few_slots_for_a_minute(limiter: AcceptLimiter) -> None:
-    for _ in range(knock_in_silence(limiter, EVIL, now=0.0)):
+    for _ in range(dial_back_in_silence(limiter, EVIL, now=0.0)):
         limiter.leave(EVIL, False, now=10.0)
     # By then its failures have expired, but the penalty for a silent handshake has not.
-    assert knock_in_silence(limiter, EVIL, now=30.0) == SUSPECT_HANDSHAKES
+    assert dial_back_in_silence(limiter, EVIL, now=30.0) == SUSPECT_HANDSHAKES
     assert all(limiter.enter(MEMBERS, now=30.0) for _ in range(MAX_HANDSHAKES - SUSPECT_HANDSHAKES))
 
 
 def test_penalty_for_a_silent_source_expires(limiter: AcceptLimiter) -> None:
     assert limiter.enter(EVIL, now=0.0)
     limiter.leave(EVIL, False, now=10.0)
-    assert knock_in_silence(limiter, EVIL, now=71.0) > SUSPECT_HANDSHAKES
+    assert dial_back_in_silence(limiter, EVIL, now=71.0) > SUSPECT_HANDSHAKES
 
 
 def test_penalty_for_quick_failures_expires_quickly(limiter: AcceptLimiter) -> None:
     for _ in range(10):
         limiter.enter(MEMBERS, now=0.0)
         limiter.leave(MEMBERS, False, now=0.01)
-    assert knock_in_silence(limiter, MEMBERS, now=3.0) > SUSPECT_HANDSHAKES
+    assert dial_back_in_silence(limiter, MEMBERS, now=3.0) > SUSPECT_HANDSHAKES
 
 
 def test_many_addresses_of_one_ipv6_network_are_one_source(limiter: AcceptLimiter) -> None:

@@ -19,7 +19,7 @@ from ringgossip.net.routes.direct import DirectRoute, HttpsRoute
 from ringgossip.net.routes.proxy import ProxyRoute, is_private_network
 from ringgossip.net.sockets import Resolver
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.protocol.core import Dial, Knock
+from ringgossip.protocol.core import Dial, DialBack
 from ringgossip.protocol.reachability import answer_to
 from tests.helpers.peers import CLUSTER
 from tests.helpers.recording import Node, open_node
@@ -205,9 +205,11 @@ async def test_dial_back_takes_the_proxy(nodes, monkeypatch) -> None:
             results: list[tuple] = []
             monkeypatch.setattr(bob.core, "dial_back_reply", answer_to, raising=False)
             monkeypatch.setattr(
-                alice.core, "knocked", lambda *given: results.append(given) or [], raising=False
+                alice.core, "dialled_back", lambda *given: results.append(given) or [], raising=False
             )
-            alice.links.knock(Knock(Address("127.77.0.7", bob.address.port), bob.peer_id, 1, bytes(16)))
+            alice.links.dial_back(
+                DialBack(Address("127.77.0.7", bob.address.port), bob.peer_id, 1, bytes(16))
+            )
             await until_async(lambda: results)
             assert results[0][:3] == (bob.peer_id, 1, "")
 

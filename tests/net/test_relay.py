@@ -10,7 +10,7 @@ import trio
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Forward
 from ringgossip.identity import Address
-from ringgossip.net.routes import relay as bridges
+from ringgossip.net.routes import relay as relays
 from ringgossip.node.monitoring.single_relay import single_relay
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.routing import routes_of
@@ -29,7 +29,7 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
     link = alice.links.current(bob.peer_id)
     assert link is not None
     try:
-        sock = await alice.links.bridges.ask(for_.peer_id, [link])
+        sock = await alice.links.relays.ask(for_.peer_id, [link])
     except OSError as error:
         assert str(error) == Saying("no connected member ... relay")
         return False
@@ -38,7 +38,7 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
 
 
 async def test_member_that_cannot_relay_refuses_at_once(nodes, monkeypatch) -> None:
-    monkeypatch.setattr(bridges, "_LEG_TIMEOUT", 3600.0)  # so that only an answer ends the request
+    monkeypatch.setattr(relays, "_LEG_TIMEOUT", 3600.0)  # so that only an answer ends the request
     async with (
         open_node(nodes.alice) as alice,
         open_node(nodes.bob) as bob,
@@ -53,7 +53,7 @@ async def test_member_that_cannot_relay_refuses_at_once(nodes, monkeypatch) -> N
             with monkeypatch.context() as patch:
                 patch.setattr(bob.core, "seconds_until_may_relay", lambda now: NEVER)
                 assert not await ask(alice, bob, carol), "his budget is spent"
-            monkeypatch.setattr(bridges, "MAX_PER_MEMBER", 0)
+            monkeypatch.setattr(relays, "MAX_PER_MEMBER", 0)
             assert not await ask(alice, bob, carol), "she has too many"
         assert not bob.core.told("packet_refused")
 

@@ -157,5 +157,5 @@ async def test_peers_transfer_over_ssh_when_no_other_route_works(sshd: Sshd, nod
             [ssh] = [route for route in alice._engine.links._ranking._routes if route.name == "ssh"]
             assert ssh._is_linked("bob")
             for each in alice._engine.links.all():
-                each.bridged = True
+                each.is_relayed = True
             assert not ssh._is_linked("bob")

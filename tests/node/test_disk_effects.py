@@ -9,7 +9,7 @@ import pytest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.node.disk_effects import DiskEffects
-from ringgossip.protocol.core import Persist, PersistCertificate, Tell, VerifyRecords
+from ringgossip.protocol.core import Emit, Persist, PersistCertificate, VerifyRecords
 from tests.helpers.artifacts import Origin, manifest_of
 from tests.helpers.facts import Saying
 
@@ -58,7 +58,7 @@ class Disk:
         return []
 
     def perform(self, effects: list[Any]) -> None:
-        self.told += [effect.event.reason for effect in effects if isinstance(effect, Tell)]
+        self.told += [effect.event.reason for effect in effects if isinstance(effect, Emit)]
 
     def run(self) -> None:
         """Run the jobs that are queued now."""

@@ -276,11 +276,11 @@ async def test_slow_listener_drops_the_oldest_events_and_gets_their_count() -> N
 
 async def test_opening_listener_also_gets_events_from_startup() -> None:
     event_bus = EventBus()
-    event_bus.tell(PeerJoined("bob", ""))
+    event_bus.emit(PeerJoined("bob", ""))
     late, whole = event_bus.add(), event_bus.add(opening=True)
     event_bus.opened()
     after = event_bus.add(opening=True)
-    event_bus.tell(PeerJoined("carol", ""))
+    event_bus.emit(PeerJoined("carol", ""))
     event_bus.close()
     assert [event.name async for event in whole] == ["bob", "carol"]
     assert [event.name async for event in late] == [event.name async for event in after] == ["carol"]

@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.protocol.core import LINK, Knock, Send
+from ringgossip.protocol.core import LINK, DialBack, Send
 from ringgossip.protocol.reachability import (
     DIAL_BACK_WINDOW,
     ECHO_HEADER,
@@ -16,7 +16,7 @@ from ringgossip.protocol.reachability import (
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from ringgossip.wire.codec import encode
-from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Echo, KnockWanted
+from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, DialBackWanted, Echo
 from ringgossip.wire.seal import OVERHEAD_BYTES
 from tests.helpers.cores import core, give_input, quiet, world_of
 
@@ -76,17 +76,17 @@ def test_dial_back_is_rate_limited_and_only_to_the_requester() -> None:
     reach, [own] = one.machines.reachability, one.machines.membership.addresses(other.me)[:1]
     [elsewhere] = one.machines.membership.addresses(third.me)[:1]
 
-    [refused] = reach.receive(KnockWanted(1, str(elsewhere), TOKEN), other.me, own, 0.0)
+    [refused] = reach.receive(DialBackWanted(1, str(elsewhere), TOKEN), other.me, own, 0.0)
     assert isinstance(refused, Send) and refused.lane is LINK
     with pytest.raises(PeerMisbehaved):
-        reach.receive(KnockWanted(1, "no address", TOKEN), other.me, own, 0.0)
+        reach.receive(DialBackWanted(1, "no address", TOKEN), other.me, own, 0.0)
 
-    wanted = KnockWanted(2, str(own), TOKEN)
+    wanted = DialBackWanted(2, str(own), TOKEN)
     out = [reach.receive(wanted, other.me, own, float(second))[0] for second in range(MAX_DIAL_BACKS + 2)]
-    assert [type(effect) for effect in out] == [Knock] * MAX_DIAL_BACKS + [Send] * 2
-    assert out[0] == Knock(own, other.me, 2, TOKEN)
+    assert [type(effect) for effect in out] == [DialBack] * MAX_DIAL_BACKS + [Send] * 2
+    assert out[0] == DialBack(own, other.me, 2, TOKEN)
     [later] = reach.receive(wanted, other.me, own, DIAL_BACK_WINDOW + MAX_DIAL_BACKS)
-    assert type(later) is Knock
+    assert type(later) is DialBack
 
 
 def test_only_an_issued_dial_back_token_is_answered() -> None:
@@ -96,6 +96,6 @@ def test_only_an_issued_dial_back_token_is_answered() -> None:
     asked = [
         effect.message
         for effect in one.ask_reachability(False, 1e3)
-        if type(effect) is Send and isinstance(effect.message, KnockWanted)
+        if type(effect) is Send and isinstance(effect.message, DialBackWanted)
     ]
     assert [one.query.dial_back_reply(message.token) for message in asked] == [answer_to(asked[0].token)]

@@ -10,7 +10,7 @@ import pytest
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.events import ArtifactAnnounced, ArtifactCompleted, CopyConfirmed
-from ringgossip.protocol.core import LINK, Effect, Persist, Published, Reserve, Send, SendChunk, Tell
+from ringgossip.protocol.core import LINK, Effect, Emit, Persist, Published, Reserve, Send, SendChunk
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.checks.invariants import Checks, PromiseBroken
 from ringgossip.simulation.disk import Disk, DiskTimes
@@ -169,16 +169,16 @@ def test_s3_detects_two_records_with_one_sequence() -> None:
 
 def test_s3_detects_announced_sequence_going_back() -> None:
     court = Court()
-    court.step(court.bob, Tell(ArtifactAnnounced(TEXT, 2, 100)))
-    court.step(court.alice, Tell(ArtifactAnnounced(TEXT, 1, 100)))
-    court.broken("S3", lambda: court.step(court.bob, Tell(ArtifactAnnounced(TEXT, 1, 100))))
+    court.step(court.bob, Emit(ArtifactAnnounced(TEXT, 2, 100)))
+    court.step(court.alice, Emit(ArtifactAnnounced(TEXT, 1, 100)))
+    court.broken("S3", lambda: court.step(court.bob, Emit(ArtifactAnnounced(TEXT, 1, 100))))
 
 
 def test_s3_detects_visible_version_going_back() -> None:
     court = Court()
     hold(court.bob.disk, record_of(2))
-    court.step(court.bob, Tell(ArtifactCompleted(TEXT, 2, 100, "path")))
-    court.broken("S3", lambda: court.step(court.bob, Tell(ArtifactCompleted(TEXT, 1, 100, "path"))))
+    court.step(court.bob, Emit(ArtifactCompleted(TEXT, 2, 100, "path")))
+    court.broken("S3", lambda: court.step(court.bob, Emit(ArtifactCompleted(TEXT, 1, 100, "path"))))
 
 
 def test_s4_detects_unrequested_or_duplicate_chunk() -> None:
@@ -195,7 +195,7 @@ def test_s4_detects_unrequested_or_duplicate_chunk() -> None:
 
 def test_s6_detects_confirmed_copy_that_never_existed() -> None:
     court = Court()
-    confirmed = Tell(CopyConfirmed(TEXT, 1, "bob"))
+    confirmed = Emit(CopyConfirmed(TEXT, 1, "bob"))
     pull(court.bob.disk, record_of())
     with pytest.raises(PromiseBroken, match=r"S6 .* which has none"):
         court.step(court.alice, confirmed)
@@ -211,11 +211,11 @@ def test_s6_detects_confirmed_copy_that_is_not_synced() -> None:
     court.bob.disk.ignores_sync = True
     assert court.bob.disk.finalise(record_of(), keep_predecessor=False)[0]
     # software cannot detect a disk that fakes fsync
-    court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob")))
+    court.step(court.alice, Emit(CopyConfirmed(TEXT, 1, "bob")))
     court.bob.disk.ignores_sync = False
-    court.broken("S6", lambda: court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob"))))
+    court.broken("S6", lambda: court.step(court.alice, Emit(CopyConfirmed(TEXT, 1, "bob"))))
     court.bob.disk.sync()
-    court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob")))
+    court.step(court.alice, Emit(CopyConfirmed(TEXT, 1, "bob")))
 
 
 @pytest.mark.parametrize(

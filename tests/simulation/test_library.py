@@ -10,7 +10,7 @@ import pytest
 from hypothesis import find, given, settings
 
 from ringgossip.events import PeerLost, PeerRecovered
-from ringgossip.protocol.core import Tell
+from ringgossip.protocol.core import Emit
 from ringgossip.protocol.policy.eligibility import YES
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.wants import Wants
@@ -43,12 +43,12 @@ def test_unbounded_table_is_detected_during_run() -> None:
 def test_resurrection_and_false_death_are_detected() -> None:
     world = running()
     node = world.nodes[0]
-    world.checks.after_step(node, [Tell(PeerLost("peer-1"))])
+    world.checks.after_step(node, [Emit(PeerLost("peer-1"))])
     with pytest.raises(PromiseBroken, match="no_resurrection"):
-        world.checks.after_step(node, [Tell(PeerRecovered("peer-1"))])
+        world.checks.after_step(node, [Emit(PeerRecovered("peer-1"))])
     world = running(no_false_death=True)
     with pytest.raises(PromiseBroken, match="no_false_death"):
-        world.checks.after_step(world.nodes[0], [Tell(PeerLost("peer-1"))])
+        world.checks.after_step(world.nodes[0], [Emit(PeerLost("peer-1"))])
 
 
 def test_ignored_rule_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

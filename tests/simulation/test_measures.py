@@ -9,7 +9,7 @@ import pytest
 
 import ringgossip
 from ringgossip.events import PeerLost, PeerSuspected, TrainingStarted
-from ringgossip.protocol.core import AcceptBody, Tell
+from ringgossip.protocol.core import AcceptBody, Emit
 from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
 from ringgossip.simulation.checks.periodic import MemberChecks
 from ringgossip.simulation.kernel import ANY_BOOT, NOBODY, Kernel
@@ -127,7 +127,7 @@ def test_suspicions_and_deaths_are_false_if_the_member_runs_and_can_be_reached()
     members = MemberChecks(world, world.checks)
 
     def told(observer: int, *events: PeerSuspected | PeerLost) -> None:
-        world.checks.after_step(world.nodes[observer], [Tell(event) for event in events])
+        world.checks.after_step(world.nodes[observer], [Emit(event) for event in events])
 
     told(1, PeerSuspected("p-2"), PeerLost("p-2"))  # p-2 is running
     world.crash(3, machine=True)

@@ -282,7 +282,7 @@ def key_not_asked_on_links(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Links, "_handshake", trusting)
 
 
-def every_knock_is_told(patch: pytest.MonkeyPatch) -> None:
+def every_invalid_packet_is_reported(patch: pytest.MonkeyPatch) -> None:
     """Events about unauthenticated peers are not rate limited."""
     patch.setattr("ringgossip.protocol.event_throttle.STRANGERS_INTERVAL", 0.0)
 
@@ -292,7 +292,7 @@ def nothing_compared_nothing_told(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(AntiEntropy, "wake", _nothing)
     patch.setattr(AntiEntropy, "heard_root", _nothing)
     patch.setattr(AntiEntropy, "next_wakeup", lambda *_: NEVER)
-    patch.setattr(Rumors, "tell", _nothing)
+    patch.setattr(Rumors, "spread", _nothing)
 
 
 def never_refuted(patch: pytest.MonkeyPatch) -> None:
@@ -375,7 +375,7 @@ BUGS = [
     Bug(copy_not_synced, ("S6",), "plain"),
     Bug(receipt_before_the_rename, ("S6",), "plain"),
     Bug(key_not_asked_on_links, ("S7",), "strangers"),
-    Bug(every_knock_is_told, ("S7",), "strangers"),
+    Bug(every_invalid_packet_is_reported, ("S7",), "strangers"),
     Bug(nothing_compared_nothing_told, ("L1",), "plain"),
     Bug(never_refuted, ("L2",), "plain"),
     Bug(copies_not_heard, ("L3",), "plain"),

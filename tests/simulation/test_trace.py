@@ -89,6 +89,15 @@ def test_selection_filters_the_trace(story: Story) -> None:
     ]
 
 
+@pytest.mark.parametrize(("released", "name"), [("Cards", "Metadata"), ("Vouch", "IndirectAck")])
+def test_selection_takes_the_released_name_of_a_message(released: str, name: str) -> None:
+    trace = Selection([f"kind={released}"], ["a"])
+    lines = [(0.0, 0, 0, 0, f"receive({message}(1)) -> []") for message in (name, "Ping")]
+    for line in lines:
+        trace.append(line)
+    assert list(trace) == lines[:1]
+
+
 @pytest.mark.parametrize(
     ("asked", "said"),
     [

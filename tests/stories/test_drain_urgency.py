@@ -11,7 +11,7 @@ import pytest
 from ringgossip.config.settings import Bandwidth
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
-from ringgossip.protocol.core import AcceptBody, Tell
+from ringgossip.protocol.core import AcceptBody, Emit
 from ringgossip.protocol.policy.weights import drain_urgency
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World
@@ -70,7 +70,7 @@ class Taken:
         self._world = world
         self._names = {node.certificate.peer_id: node.name for node in world.nodes}
         world.checks.watch(AcceptBody, self._accepted)
-        world.checks.watch(Tell, self._on_event)
+        world.checks.watch(Emit, self._on_event)
 
     def _accepted(self, node: Node, effect: AcceptBody) -> None:
         if node.index == 0:
@@ -79,7 +79,7 @@ class Taken:
             self.longest[name] = max(self.longest.get(name, 0.0), now - self._last.get(name, now))
             self._last[name] = now
 
-    def _on_event(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Emit) -> None:
         if node.index == 0 and isinstance(effect.event, ArtifactCompleted):
             self.whole.append(ArtifactKey.parse(effect.event.artifact))
 

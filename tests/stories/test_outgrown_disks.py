@@ -238,7 +238,7 @@ def test_random_limits_disks_and_restarts_lose_no_copy_and_come_to_rest(seed):
 @pytest.mark.timeout(1800)
 def test_new_games_reach_fifteen_trainers_until_they_are_twice_one_disk():
     runner = Runner(read_story(Path(__file__).parents[2] / "simulations/outgrown_disks.yaml"), 0, [])
-    run = runner.tell()
+    run = runner.play()
     assert run.passed, [promise.detail for promise in run.promises if promise.broken]
     records = [publication.record for publication in runner.world.publications.values()]
     games = [record for record in records if record and record.kind == "games"]

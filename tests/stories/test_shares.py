@@ -8,7 +8,7 @@ import pytest
 
 from ringgossip.config.settings import Bandwidth
 from ringgossip.events import ArtifactCompleted
-from ringgossip.protocol.core import AcceptBody, SendChunk, Tell
+from ringgossip.protocol.core import AcceptBody, Emit, SendChunk
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import World, read_story
@@ -89,12 +89,12 @@ def arrivals(story: Story, seed: int) -> Arrivals:
         if node is player:
             found.chunks.append(since())
 
-    def told(node: Node, effect: Tell) -> None:
+    def told(node: Node, effect: Emit) -> None:
         if node is player and isinstance(effect.event, ArtifactCompleted):
             found.whole = since()
 
     world.checks.watch(AcceptBody, accepted)
-    world.checks.watch(Tell, told)
+    world.checks.watch(Emit, told)
     world.start()
     schedule(story, world, Requests(world), Users(story, world))
     while not found.whole and world.now < 60.0:

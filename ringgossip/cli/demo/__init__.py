@@ -47,7 +47,7 @@ def demo_command(peers: int, seconds: float, keep: Path | None, stay: bool, as_j
     with _stoppable(), _folder(keep) as folder, Cluster(folder, peers, temporary=keep is None) as cluster:
         with _screen(cluster.nodes) as say:
             story = Story(cluster, seconds, say, stays=stay)
-            result = story.tell()
+            result = story.play()
         result["seconds"] = round(time.monotonic() - began, 2)
         # The user may press Ctrl-C as soon as the summary is printed.
         with suppress(KeyboardInterrupt):

@@ -184,7 +184,7 @@ _KILLED = "a peer is killed while it pulls, and comes back"
 
 
 class Story:
-    """One run of the demo. `tell` runs all steps and returns the result."""
+    """One run of the demo. `play` runs all steps and returns the result."""
 
     def __init__(
         self, cluster: Cluster, seconds: float, say: Callable[[str], None], *, stays: bool = False
@@ -204,7 +204,7 @@ class Story:
         self._checkpoint_seconds = 0.0  # Seconds from publishing the checkpoint until all peers had it.
         self._restart_seconds = 0.0
 
-    def tell(self) -> dict[str, Any]:
+    def play(self) -> dict[str, Any]:
         """Run all steps. Raises `OperationFailed` if a step cannot start."""
         began = time.monotonic()
         self._start()

@@ -96,18 +96,18 @@ class HttpsRoute:
 GREETING = MAGIC + b"?"
 
 
-async def knock(address: Address, token: bytes, routes: Iterable[Route]) -> str:
+async def dial_back(address: Address, token: bytes, routes: Iterable[Route]) -> str:
     """Send the token by each route in turn; return "" at the correct answer, else why the first failed."""
     reasons = []
     for route in routes:
-        reason = await _knock_by(route, address, token)
+        reason = await _dial_back_by(route, address, token)
         if not reason:
             return ""
         reasons.append(reason)
     return reasons[0] if reasons else "no route leads there"
 
 
-async def _knock_by(route: Route, address: Address, token: bytes) -> str:
+async def _dial_back_by(route: Route, address: Address, token: bytes) -> str:
     try:
         sock = await route.open(Dial(address, None))
     except (OSError, OverflowError, UnicodeError) as error:

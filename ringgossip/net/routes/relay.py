@@ -1,12 +1,12 @@
 """Relay a connection between two members that cannot reach each other, through a third linked to both.
 
-    A  -- BridgeWanted(B, a) -->  C  -- BridgeOffered(A, b) -->  B
+    A  --- RelayWanted(B, a) -->  C  --- RelayOffered(A, b) -->  B
     A  ========== a ============  C  ============ b ==========  B
 
-The wire messages call it a bridge. Each of its two legs is an extra connection next to an
-existing link; it is opened by the side that dialled that link, and starts with its token. Once both are up, C
-sends one ready byte and then copies data both ways. A and B run the usual TLS handshake end to end, so C sees
-only the traffic volume. Relayed bytes count against C's limits like its own uploads.
+Each of its two legs is an extra connection next to an existing link; it is opened by the side that dialled
+that link, and starts with its token. Once both are up, C sends one ready byte and then copies data both ways.
+A and B run the usual TLS handshake end to end, so C sees only the traffic volume. Relayed bytes count against
+C's limits like its own uploads.
 """
 
 import random
@@ -26,7 +26,7 @@ from ringgossip.net.sockets import receive_exactly
 from ringgossip.net.tcp import tune
 from ringgossip.protocol.core import NEVER, Dial
 from ringgossip.wire.codec import encode, pack_frame
-from ringgossip.wire.messages import BridgeOffered, BridgeWanted, Message
+from ringgossip.wire.messages import Message, RelayOffered, RelayWanted
 
 # --- all three sides --------------------------------------------------------------------------
 
@@ -79,7 +79,7 @@ class Relays:
         """Return a connection to `peer` that is relayed by one of `helpers`; raises `OSError`."""
         for link in random.sample(helpers, min(_ASKED, len(helpers))):
             token = secrets.token_bytes(TOKEN_BYTES)
-            link.send(pack_frame(encode(BridgeWanted(peer, token))))
+            link.send(pack_frame(encode(RelayWanted(peer, token))))
             with suppress(OSError):
                 sock = await self._leg(link, token)
                 try:
@@ -133,11 +133,11 @@ class Relays:
 
     def hear(self, link: Link, message: Message) -> None:
         """Handle a member's request to relay, or its offer of a relayed connection."""
-        if isinstance(message, BridgeWanted):
+        if isinstance(message, RelayWanted):
             if sum(self._through_us.values()) < _MAX_ASKED:
                 self._through_us[link.peer] = self._through_us.get(link.peer, 0) + 1
                 self._nursery.start_soon(self._contained, self._serve_relay, link, message)
-        elif isinstance(message, BridgeOffered) and self._offers < _MAX_OFFERS:
+        elif isinstance(message, RelayOffered) and self._offers < _MAX_OFFERS:
             self._offers += 1
             self._nursery.start_soon(self._contained, self._take, link, message)
 
@@ -149,10 +149,10 @@ class Relays:
         except OSError:
             self._host.count("bridges_failed")
         except Exception as error:
-            self._host.contain(f"a bridge for {link.certificate.name}", error)
+            self._host.contain(f"a relay for {link.certificate.name}", error)
 
     async def _take(self, link: Link, message: Message) -> None:
-        assert isinstance(message, BridgeOffered)
+        assert isinstance(message, RelayOffered)
         try:
             sock = await self._leg(link, message.token)
         finally:
@@ -161,7 +161,7 @@ class Relays:
         await self._accept(sock, Address(link.address.host, 0))
 
     async def _serve_relay(self, link: Link, message: Message) -> None:
-        assert isinstance(message, BridgeWanted)
+        assert isinstance(message, RelayWanted)
         has_room = (
             self._through_us[link.peer] <= MAX_PER_MEMBER and sum(self._through_us.values()) <= MAX_RELAYED
         )
@@ -169,10 +169,10 @@ class Relays:
             # Always set up the first leg: closing it signals a refusal at once.
             with await self._leg(link, message.token) as near:
                 other = self._current(PeerId(message.peer))
-                if not has_room or other is None or other.bridged or not self._may(other.peer):
+                if not has_room or other is None or other.is_relayed or not self._may(other.peer):
                     return
                 token = secrets.token_bytes(TOKEN_BYTES)
-                other.send(pack_frame(encode(BridgeOffered(link.peer, token))))
+                other.send(pack_frame(encode(RelayOffered(link.peer, token))))
                 with await self._leg(other, token) as far:
                     near.send(_READY)
                     self._host.count("bridges_built")
@@ -247,7 +247,7 @@ class RelayRoute:
 
     def __init__(
         self,
-        bridges: Callable[[], Relays],
+        relays: Callable[[], Relays],
         links: Callable[[], list[Link]],
         able: Callable[[PeerId], bool],
         connects: Callable[[PeerId], bool],
@@ -257,7 +257,7 @@ class RelayRoute:
         `able(peer)` returns whether a peer is alive and accepts relayed links.
         `connects(peer)` returns whether a peer acts as a relay.
         """
-        self._relays = bridges
+        self._relays = relays
         self._links = links
         self._able = able
         self._connects = connects
@@ -266,7 +266,7 @@ class RelayRoute:
         return [
             link
             for link in self._links()
-            if link.peer != peer and not link.bridged and not link.ended and self._connects(link.peer)
+            if link.peer != peer and not link.is_relayed and not link.ended and self._connects(link.peer)
         ]
 
     def rank(self, dial: Dial) -> int | None:

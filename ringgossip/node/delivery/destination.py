@@ -43,7 +43,7 @@ from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.core import Tell
+from ringgossip.protocol.core import Emit
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
 from ringgossip.storage.files.disk import ChunkMissing, store_error
@@ -709,7 +709,7 @@ class Destination:
                 self._warned.add(path)
                 log.warning("%s is delivered; %s", self.folder / path, warning)
             event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
-            self._engine.perform([Tell(event)])
+            self._engine.perform([Emit(event)])
             self._announcer.announced.pop(path, None)
 
     async def _fetch_older_versions(self) -> None:

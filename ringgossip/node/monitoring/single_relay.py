@@ -25,9 +25,9 @@ _REMEDY: Final = "run `ringgossip doctor` on them, and open their ports or corre
 
 def relay_problems(links: Links) -> list[Problem]:
     """Return the warning, on the relay and on the members that depend on it."""
-    direct = {link.certificate.name: link.remote_host for link in links.all() if not link.bridged}
-    relayed = {link.certificate.name for link in links.all() if link.bridged}
-    return single_relay(direct, relayed, links.bridges.built)
+    direct = {link.certificate.name: link.remote_host for link in links.all() if not link.is_relayed}
+    relayed = {link.certificate.name for link in links.all() if link.is_relayed}
+    return single_relay(direct, relayed, links.relays.built)
 
 
 def single_relay(direct: Mapping[str, str], relayed: Collection[str], relaying: int) -> list[Problem]:

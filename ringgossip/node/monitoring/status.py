@@ -203,7 +203,7 @@ class Monitor:
             "links": [link_to_json(link) for link in engine.links.all()],
             "breakers": [dict(breaker) for breaker in self.breakers()],
             "queue": queue_to_json(core, now),
-            "forwarding": forwarding_to_json(core, 0 if self._engine.closed else engine.links.bridges.built),
+            "forwarding": forwarding_to_json(core, 0 if self._engine.closed else engine.links.relays.built),
             "limits": limits_to_json(core, now),
             "quotas": quotas_to_json(core),
             "checking": dict(zip(("copies", "bytes"), engine.store.unsure(), strict=True)),

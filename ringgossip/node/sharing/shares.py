@@ -41,7 +41,7 @@ from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.core import Tell
+from ringgossip.protocol.core import Emit
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 _UNATTENDED_POLL = 30.0
@@ -235,7 +235,7 @@ class Shares:
             publish=partial(self._publish, readers, share=share),
             publish_tiny=publish_tiny,
             workers=scanners,
-            tell=lambda event: engine.perform([Tell(event)]),
+            emit=lambda event: engine.perform([Emit(event)]),
             min_interval=engine.config.min_interval_seconds,
             names=names,
             contain=engine.contain,

@@ -22,7 +22,7 @@ from ringgossip.node.results import drain_result, sync_result
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.unindexed import unindexed_last_copies
 from ringgossip.node.verbs.arguments import require_positive
-from ringgossip.protocol.core import Tell
+from ringgossip.protocol.core import Emit
 from ringgossip.protocol.requests.answers import Short, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import DrainResult, SyncResult
@@ -207,7 +207,7 @@ class SyncVerbs:
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""
-        self._engine.perform([Tell(TerminationNoticed(where))])
+        self._engine.perform([Emit(TerminationNoticed(where))])
         await self.drain(deadline)
 
     def notify(self, name: str, /, **fields: Any) -> None:

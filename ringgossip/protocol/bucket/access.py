@@ -24,7 +24,7 @@ from ringgossip.protocol.bucket.jobs import (
     Upload,
 )
 from ringgossip.protocol.bucket.key_holders import FAILS, READS, WRITES
-from ringgossip.protocol.core import NEVER, Draw, Out, Tell, UseBucket
+from ringgossip.protocol.core import NEVER, Emit, Out, RandomSource, UseBucket
 
 _FIRST_RETRY: Final = 2.0
 _LONGEST_RETRY: Final = 300.0
@@ -59,7 +59,7 @@ def is_probe(job: Job) -> bool:
 class Access:
     """Issues jobs to the driver, and keeps track of their results."""
 
-    def __init__(self, rng: Draw) -> None:
+    def __init__(self, rng: RandomSource) -> None:
         self._rng = rng
         self.reading = Health()
         self.writing = Health()
@@ -116,7 +116,7 @@ class Access:
         is_new = failed.reason != health.problem
         health.works = False
         health.problem = failed.reason
-        return [Tell(BucketTrouble(failed.reason))] if is_new else []
+        return [Emit(BucketTrouble(failed.reason))] if is_new else []
 
     def _worked(self, health: Health, job: Job) -> Out:
         if not health.works and not is_probe(job):
@@ -129,7 +129,7 @@ class Access:
         health.works = health.has_worked = True
         health.problem = ""
         health.retry_at = NEVER
-        return [Tell(BucketRecovered())] if was_failing and not self.problem else []
+        return [Emit(BucketRecovered())] if was_failing and not self.problem else []
 
     @property
     def problem(self) -> str:
@@ -147,7 +147,7 @@ class Access:
         """Report a problem with one artifact. `status` shows it for a day, or until `fixed`."""
         before = self._faults.pop(key_hash, ("", 0.0))[0]
         put_newest(self._faults, key_hash, (line, now), _MAX_FAULTS)
-        return [] if line == before else [Tell(BucketTrouble(line))]
+        return [] if line == before else [Emit(BucketTrouble(line))]
 
     def fixed(self, key_hash: bytes) -> None:
         """Forget an artifact's problem, because its newest version has been stored."""

@@ -14,7 +14,7 @@ from ringgossip.content.record import Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import OriginEquivocated
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import LimitHit, NeedCertificate, Out, Tell, VerifyRecords
+from ringgossip.protocol.core import Emit, LimitHit, NeedCertificate, Out, VerifyRecords
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
@@ -175,7 +175,7 @@ class Admission:
             if outcome is Outcome.EQUIVOCATION:
                 admitted.tied += [] if self._catalog.get(record.key) == record else [record]
                 if before is not None and before.root != record.root:  # not just a new data folder
-                    admitted.effects.append(Tell(OriginEquivocated(record.key.text, record.sequence)))
+                    admitted.effects.append(Emit(OriginEquivocated(record.key.text, record.sequence)))
             if why is not None and not crowded:
                 admitted.refused.append((sender, why))
             elif self._catalog.get(record.key) == record and before != record:

@@ -30,7 +30,17 @@ from ringgossip.content.sets import CERTIFICATES, JOINED, SETS, kind_of
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.catalog.backlog import BATCH, Backlog
-from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send, SendArchived
+from ringgossip.protocol.core import (
+    LINK,
+    NEVER,
+    LimitHit,
+    LinkId,
+    NeedLink,
+    Out,
+    RandomSource,
+    Send,
+    SendArchived,
+)
 from ringgossip.protocol.links.rate_limits import PeerQuota
 from ringgossip.protocol.routine.outline import Outline
 from ringgossip.protocol.settings import AntiEntropySettings
@@ -73,7 +83,7 @@ class AntiEntropy:
         *,
         settings: AntiEntropySettings,
         catalog: Catalog,
-        rng: Draw,
+        rng: RandomSource,
         now: float,
         shared: Callable[[PeerId], Sequence[str]] = lambda peer: (),
         unverified: Callable[[], int] = lambda: 0,

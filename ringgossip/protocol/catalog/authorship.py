@@ -73,7 +73,7 @@ from ringgossip.protocol.catalog.drafts import (
 from ringgossip.protocol.catalog.going_back import may_begin_run, replaces_model, warning, with_way_back
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused, Tell
+from ringgossip.protocol.core import NEVER, Draft, Emit, Out, Persist, Published, PublishRefused
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
 UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange
@@ -233,7 +233,7 @@ class Authorship:
         after = tuple(dict.fromkeys((*before, *losses)))
         put_newest(self._too_full, record.key, _TooFull(record, after), _MAX_TOO_FULL)
         reason = _too_full(record.key, after).message
-        return [] if after == before else [Tell(ProtectionDropped(record.key.text, record.sequence, reason))]
+        return [] if after == before else [Emit(ProtectionDropped(record.key.text, record.sequence, reason))]
 
     def _names_running_out(self) -> list[Problem]:
         """Return a warning if this node will soon be unable to publish a new name."""

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sets import SETS
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, Out, Send
+from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, LinkId, Out, RandomSource, Send
 from ringgossip.protocol.settings import RumorSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Message, News, NewsKnown
 
@@ -90,7 +90,7 @@ class Rumors:
         self,
         *,
         settings: RumorSettings,
-        rng: Draw,
+        rng: RandomSource,
         partners: Callable[[int], list[PeerId]],
         route: Callable[[PeerId], Address | bool | None],
         members: Callable[[], int] = lambda: 0,
@@ -109,7 +109,7 @@ class Rumors:
         self._forwarded = 0
         self._window_ends = -NEVER
 
-    def tell(self, record: Record, now: float, but: PeerId | None = None) -> Out:
+    def spread(self, record: Record, now: float, but: PeerId | None = None) -> Out:
         """Start spreading a new record. `but` is the peer that sent it, or None if it is ours."""
         key = record.key
         for old in [old for old, rumor in self._hot.items() if rumor.key == key]:

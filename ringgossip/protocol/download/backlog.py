@@ -14,7 +14,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import NEVER, NeedLink, Out, Tell
+from ringgossip.protocol.core import NEVER, Emit, NeedLink, Out
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.supply import Supply
@@ -78,7 +78,7 @@ class Backlog:
     def reject(self, record: Record, reason: str) -> Out:
         """Mark a record's content as invalid, so that it is never tried again."""
         put_newest(self.invalid, record.hash, reason, limit=10_000)
-        return [Tell(ArtifactRejected(record.key.text, record.sequence, reason))]
+        return [Emit(ArtifactRejected(record.key.text, record.sequence, reason))]
 
     def await_source(self, record: Record, holders: list[PeerId], now: float, since: float = NEVER) -> None:
         """Park a version until one of `holders` serves again, or any peer confirms a copy."""

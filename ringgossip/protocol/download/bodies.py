@@ -7,7 +7,7 @@ A chunk is accepted even after its request has been reassigned, as long as we st
 from ringgossip.content.runs import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import AcceptBody, DiscardBody, Out, Tell
+from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, Out
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import Phase, Pull
@@ -177,7 +177,7 @@ class Bodies:
         pull = self._slots.by_root.get(root)
         if pull is not None:
             pull.remove_from_holder(peer, (index,))
-            out.append(Tell(BadChunk(self._supply.name_of(peer), pull.record.key.text, index)))
+            out.append(Emit(BadChunk(self._supply.name_of(peer), pull.record.key.text, index)))
         return out + self._scheduler.fill(now)
 
     def chunk_unstored(

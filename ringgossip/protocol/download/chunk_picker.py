@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import Final
 
 from ringgossip._base.bit_set import bits_of, full_set, without
-from ringgossip.protocol.core import Draw
+from ringgossip.protocol.core import RandomSource
 
 _WINDOW: Final = (1 << 1024) - 1
 
@@ -60,7 +60,7 @@ class Availability:
         return candidates
 
 
-def pick(candidates: int, count: int, limit: int, rng: Draw) -> list[int]:
+def pick(candidates: int, count: int, limit: int, rng: RandomSource) -> list[int]:
     """Return up to `limit` of `candidates`, ascending from a random position and wrapping around.
 
     `count` is the total number of chunks. Adjacent chunks are picked together for sequential disk I/O.

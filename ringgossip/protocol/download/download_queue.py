@@ -24,7 +24,7 @@ from math import log
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.core import NEVER, Draw, Out
+from ringgossip.protocol.core import NEVER, Out, RandomSource
 
 # (rank, known holders, race end time, serial, weight, record); the smallest goes first.
 Entry = tuple[int, int, float, int, float, Record]
@@ -36,7 +36,7 @@ _LONG = 128  # entries of one kind
 class DownloadQueue:
     """Versions waiting for a download slot; for each artifact, only the latest `put` counts."""
 
-    def __init__(self, kinds: Iterable[str], rng: Draw) -> None:
+    def __init__(self, kinds: Iterable[str], rng: RandomSource) -> None:
         self._rng = rng
         self._heaps: dict[str, list[Entry]] = {kind: [] for kind in kinds}
         # The live entries by kind, in arrival order. Heap entries that are not listed here are stale.
@@ -157,7 +157,9 @@ class DownloadQueue:
 class RetryBackoff:
     """Versions that failed on the local disk, each waiting for its retry with exponential backoff."""
 
-    def __init__(self, first: float, longest: float, rng: Draw, tries: Mapping[ArtifactKey, int]) -> None:
+    def __init__(
+        self, first: float, longest: float, rng: RandomSource, tries: Mapping[ArtifactKey, int]
+    ) -> None:
         self._backoff = Backoff(first, longest)
         self._rng = rng
         self.waiting: dict[ArtifactKey, tuple[float, Record, str]] = {}

@@ -24,7 +24,7 @@ from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
-from ringgossip.protocol.core import Abandon, Finalise, Out, Reserve, Tell
+from ringgossip.protocol.core import Abandon, Emit, Finalise, Out, Reserve
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.download_queue import Entry
 from ringgossip.protocol.download.pull import ASKING, Phase, Pull
@@ -205,7 +205,7 @@ class Lifecycle:
         successor = self._slots.by_key.get(key)
         if successor is not None and successor.phase is Phase.RESERVING and not successor.from_bucket:
             successor.has_moved = True
-            out += self._search.tell(successor, now)
+            out += self._search.send_interest(successor, now)
         return out + self.advance(now)
 
     # --- stopping ---------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ class Lifecycle:
         key, record = pull.record.key, pull.newer or pull.record
         pull.newer = None
         out: Out = [
-            Tell(TransferStalled(key.text, record.sequence, reason)),
+            Emit(TransferStalled(key.text, record.sequence, reason)),
             *self._backlog.backoff.park(record, now, reason),
         ]
         return out + self.drop(pull, keep=True, now=now)
@@ -301,4 +301,4 @@ def _is_part_of_save(record: Record) -> bool:
 
 
 def _stalled(record: Record, reason: str) -> Out:
-    return [Tell(TransferStalled(record.key.text, record.sequence, reason))]
+    return [Emit(TransferStalled(record.key.text, record.sequence, reason))]

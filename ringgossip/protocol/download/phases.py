@@ -9,7 +9,7 @@ from collections.abc import Callable
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStarted
-from ringgossip.protocol.core import BeginPartial, BucketNeeded, Finalise, FindPages, Out, Tell
+from ringgossip.protocol.core import BeginPartial, BucketNeeded, Emit, Finalise, FindPages, Out
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.pull import Phase, Pull
@@ -68,7 +68,7 @@ class Phases:
         if pull.builder.complete:  # an empty file has no pages
             return self._prepare(pull, pull.builder.build())
         pull.phase = Phase.MANIFEST
-        out = self._search.tell(pull, now)
+        out = self._search.send_interest(pull, now)
         return out + self._search.add_holders(pull, now) + self._scheduler.fill(now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> Out:
@@ -133,14 +133,14 @@ class Phases:
         self._inventory.partial[root] = (record, pull.have)
         self._inventory.chunks_at_peers[root] = pull.holders
         missing = pull.count - pull.have.count
-        out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
+        out: Out = [Emit(TransferStarted(record.key.text, record.sequence, record.size, missing))]
         if pull.from_bucket and pull.needed:
             out.append(BucketNeeded(record, pull.needed))
             pull.copying, pull.needed = pull.copying | pull.needed, 0
         elif not pull.complete:
             # Now that we can track which chunks each holder has, ask the holders for their chunk sets.
             pull.search_at = now
-            out += self._search.tell(pull, now)
+            out += self._search.send_interest(pull, now)
         return out + self.proceed(pull, now)
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> Out:

@@ -3,7 +3,7 @@
 from ringgossip._base.bit_set import full_set
 from ringgossip.content.manifest import changed_page
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import Draw, LinkId, Out
+from ringgossip.protocol.core import LinkId, Out, RandomSource
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import ALL, Pull
@@ -28,7 +28,7 @@ class Replies:
         phases: Phases,
         scheduler: RequestScheduler,
         search: HolderSearch,
-        rng: Draw,
+        rng: RandomSource,
     ) -> None:
         self._slots = slots
         self._supply = supply

@@ -27,7 +27,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
+from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Out, RandomSource, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, ChunkSource
@@ -71,7 +71,7 @@ class RequestScheduler:
         pullers: Callable[[Record], Sequence[PeerId]],
         breakers: Breakers,
         suspected: Callable[[PeerId], bool],
-        rng: Draw,
+        rng: RandomSource,
         now: float,
         pulls: Mapping[bytes, Pull],
         lag: Lag,

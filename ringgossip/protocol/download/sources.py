@@ -15,7 +15,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import LINK, NEVER, Draw, NeedLink, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, RandomSource, Send
 from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.connections import nearest
@@ -232,7 +232,7 @@ class HolderSearch:
         *,
         settings: DownloadSettings,
         me: PeerId,
-        rng: Draw,
+        rng: RandomSource,
         holders: Callable[[Record], Iterable[PeerId]],
         pullers: Callable[[Record], Iterable[PeerId]],
         sources: Mapping[PeerId, ChunkSource],
@@ -256,7 +256,7 @@ class HolderSearch:
         self._holders = holders
         self._sources = sources
 
-    def tell(self, pull: Pull, now: float) -> Out:
+    def send_interest(self, pull: Pull, now: float) -> Out:
         """Send our `Interest` to the linked holders and to neighbours. They keep the version for us then."""
         settings = self._settings
         if pull.count < settings.swarm_chunks and not pull.has_moved:

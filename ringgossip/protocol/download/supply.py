@@ -7,7 +7,7 @@ from ringgossip._base.text import names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import BY_ASKING, BY_DIALLING, Out, Tell
+from ringgossip.protocol.core import BY_ASKING, BY_DIALLING, Emit, Out
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.links.breakers import Breakers
@@ -111,7 +111,7 @@ class Supply:
         if pull.stall_reported or (pull.from_bucket and pull.copying):  # The bucket has its own timeouts.
             return []
         pull.stall_reported = True
-        return [Tell(TransferStalled(pull.record.key.text, pull.record.sequence, self._why_stalled(pull)))]
+        return [Emit(TransferStalled(pull.record.key.text, pull.record.sequence, self._why_stalled(pull)))]
 
     def _why_stalled(self, pull: Pull) -> str:
         if not pull.holders:

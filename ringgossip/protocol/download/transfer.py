@@ -16,7 +16,7 @@ from ringgossip.content.chunks import chunk_count
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
-from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Finalise, Out, RouteFailed, Send
+from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Finalise, Out, RandomSource, RouteFailed, Send
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.bodies import Bodies
 from ringgossip.protocol.download.deferrals import Deferrals
@@ -57,7 +57,7 @@ class Transfer:
         rules: Rules,
         demand: LocalDemand,
         breakers: Breakers,
-        rng: Draw,
+        rng: RandomSource,
         holders: Callable[[Record], Iterable[PeerId]],
         finalising: Callable[[Record], Finalise],
         name_of: Callable[[PeerId], str],

@@ -17,7 +17,7 @@ from ringgossip._base.backoff import Backoff
 from ringgossip._base.breaker import Breaker, breaker_for
 from ringgossip.events import BreakerClosed, BreakerOpened
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import BY_BULK, BY_DIALLING, NEVER, Draw, NeedLink, Out, Tell
+from ringgossip.protocol.core import BY_BULK, BY_DIALLING, NEVER, Emit, NeedLink, Out, RandomSource
 from ringgossip.protocol.settings import BreakerSettings
 
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half_open"
@@ -39,7 +39,9 @@ class BreakerView:
 class Breakers:
     """The state machine that holds all circuit breakers."""
 
-    def __init__(self, settings: BreakerSettings, rng: Draw, name_of: Callable[[PeerId], str]) -> None:
+    def __init__(
+        self, settings: BreakerSettings, rng: RandomSource, name_of: Callable[[PeerId], str]
+    ) -> None:
         self._settings = settings
         self._rng = rng
         self._name_of = name_of
@@ -111,7 +113,7 @@ class Breakers:
         self._wake_at = min(self._wake_at, breaker.until)
         if breaker.times > 1:
             return []  # Emit an event only when the breaker first opens, not when it reopens.
-        return [Tell(BreakerOpened(self._name_of(peer), route, length, breaker.reason))]
+        return [Emit(BreakerOpened(self._name_of(peer), route, length, breaker.reason))]
 
     def end_trial_undecided(self, peer: PeerId, route: str) -> None:
         """End a trial without a verdict: it failed, but the peer itself may be down."""
@@ -124,7 +126,7 @@ class Breakers:
         breaker = self._breakers.pop((peer, route), None) if self._breakers else None
         if breaker is None or not breaker.tripped:
             return []
-        return [Tell(BreakerClosed(self._name_of(peer), route))]
+        return [Emit(BreakerClosed(self._name_of(peer), route))]
 
     def allow_immediate_trial(self, peer: PeerId, now: float) -> bool:
         """Allow an immediate trial on a peer that is reachable again; return whether a breaker was open."""

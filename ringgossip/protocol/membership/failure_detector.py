@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from math import log, log10
 
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, NeedLink, Out, Send
+from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, LinkId, NeedLink, Out, RandomSource, Send
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
 from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
-from ringgossip.wire.messages import Nack, PingRequest, Vouch
+from ringgossip.wire.messages import IndirectAck, Nack, PingRequest
 
 _MAX_RELAYS = 256
 _MAX_URGENT = 16
@@ -128,7 +128,7 @@ class Prober:
         broadcaster: Broadcaster,
         health: LocalHealth,
         deadlines: Deadlines,
-        rng: Draw,
+        rng: RandomSource,
     ) -> None:
         self._settings = settings
         self._member_table = member_table
@@ -243,11 +243,11 @@ class Prober:
     def _helpers(self, target: bytes) -> list[bytes]:
         """Choose the helpers for an indirect probe of `target`.
 
-        In order of preference: the member that last vouched for or introduced the target, members that we
+        In order of preference: the member that last reached or introduced the target, members that we
         have links to, then random members.
         """
         member_table, routes, count = self._member_table, self._routes, self._settings.indirect_probes
-        last = routes.voucher(target)
+        last = routes.helper(target)
         chosen = [last] if last is not None and member_table.is_target(last) else []
         near = [key for key in routes.linked if key not in (target, last) and member_table.is_target(key)]
         while near and len(chosen) < count:
@@ -284,7 +284,7 @@ class Prober:
         self._succeed()
         return True
 
-    def vouched(self, number: int) -> bytes | None:
+    def acked_indirectly(self, number: int) -> bytes | None:
         """Handle an indirect ack; return the target's key if it completes the probe in flight."""
         probe = self._probe
         if probe is None or probe.number != number:
@@ -329,7 +329,7 @@ class Prober:
         self._deadlines.cancel(("nack", number))
         self._deadlines.cancel(("relay", number))
         requester, source, theirs, _ = relay
-        return [answer(requester, source, Vouch(theirs, pulse))]
+        return [answer(requester, source, IndirectAck(theirs, pulse))]
 
     def nack_due(self, number: int, now: float) -> Out:
         """Send the requester a nack, and wait one more probe interval for the target's ack."""

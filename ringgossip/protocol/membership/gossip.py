@@ -13,7 +13,7 @@ from math import ceil, log10
 from struct import Struct
 from typing import Generic, TypeVar
 
-from ringgossip.protocol.core import NEVER, Choose, Draw, Out
+from ringgossip.protocol.core import NEVER, Choose, Out, RandomSource
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
     DEAD,
@@ -153,7 +153,7 @@ class Broadcaster:
 
     # --- broadcasts -------------------------------------------------------------------------------
 
-    def tell(self, standing: Standing, accuser: bytes) -> None:
+    def broadcast(self, standing: Standing, accuser: bytes) -> None:
         """Queue a broadcast of a member's current state."""
         self._updates.put(standing.meta.key, UPDATE_BYTES, standing.pack(accuser))
 
@@ -245,7 +245,7 @@ class Gossiper:
         member_table: MemberTable,
         routes: Routes,
         broadcaster: Broadcaster,
-        rng: Draw,
+        rng: RandomSource,
         choose: Choose | None = None,
     ) -> None:
         self._settings = settings

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from ringgossip.events import ClonedIdentity
 from ringgossip.identity import Address
-from ringgossip.protocol.core import DATAGRAM, NEVER, Out, Send, Signer, Stop, Tell
+from ringgossip.protocol.core import DATAGRAM, NEVER, Emit, Out, Send, Signer, Stop
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
@@ -103,7 +103,7 @@ class LocalNode:
     def leave(self, now: float) -> None:
         """Mark this node as left and queue the broadcast."""
         self._become(standing_of(self.meta, self.standing.incarnation, LEFT), now)
-        self._broadcaster.tell(self.standing, NOBODY)
+        self._broadcaster.broadcast(self.standing, NOBODY)
 
     def hear(self, boot: int, incarnation: int, state: int, now: float) -> bool:
         """Refute an update that overrides our own state; return whether it was refuted."""
@@ -116,7 +116,7 @@ class LocalNode:
             self._new_meta(me.meta.facts, boot + 1, 0, now)
         else:
             self._become(standing_of(me.meta, incarnation + 1, ALIVE), now)
-            self._broadcaster.tell(self.standing, NOBODY)
+            self._broadcaster.broadcast(self.standing, NOBODY)
         self._health.note(1)
         return True
 
@@ -183,4 +183,4 @@ class LocalNode:
             remedy = "remove the folder `credentials` from the data of one of the two, and start it again"
         at = where or "an unknown address"
         reason = f"another machine runs with this node's key, at {at}: {remedy}"
-        return [Tell(ClonedIdentity(where)), Stop(reason)]
+        return [Emit(ClonedIdentity(where)), Stop(reason)]

@@ -27,7 +27,7 @@ from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.protocol.core import (
     NEVER,
     CertificateReceived,
-    Draw,
+    Emit,
     LimitHit,
     MemberDown,
     MemberReached,
@@ -35,9 +35,9 @@ from ringgossip.protocol.core import (
     MetadataChanged,
     NeedCertificate,
     Out,
+    RandomSource,
     Signer,
     Stop,
-    Tell,
 )
 from ringgossip.protocol.membership.failure_detector import Suspicion, suspicion_span
 from ringgossip.protocol.membership.gossip import Broadcaster
@@ -95,7 +95,7 @@ class MemberStates:
         deadlines: Deadlines,
         settings: MembershipSettings,
         certificates: Callable[[PeerId], NodeCertificate | None],
-        rng: Draw,
+        rng: RandomSource,
         # returns the certificate that revoked the given one, or None if it is valid
         ended: Callable[[NodeCertificate], NodeCertificate | None],
         extended: Callable[[NodeCertificate], NodeCertificate],
@@ -148,7 +148,7 @@ class MemberStates:
         if suspicion is not None and suspicion.confirm(accuser):
             self._set_deadline(key, suspicion.deadline, now)
             # Rebroadcast each confirmation, so that other members can count independent accusers.
-            self._broadcaster.tell(standing, accuser)
+            self._broadcaster.broadcast(standing, accuser)
             self.dirty = True
         return []
 
@@ -194,7 +194,7 @@ class MemberStates:
             if self._deadlines.get(("tombs", 0)) == NEVER:
                 self._deadlines.set(("tombs", 0), now + self._settings.tombstone_life)
         if spread:
-            self._broadcaster.tell(new, accuser)
+            self._broadcaster.broadcast(new, accuser)
         # A muted member was already reported as down.
         out = self._consequences(old, new) if key not in self._member_table.muted else []
         if new.state >= DEAD or not meta.is_too_old:
@@ -234,22 +234,22 @@ class MemberStates:
         lives = new.state < DEAD
         lived = old is not None and old.state < DEAD
         if old is None:
-            return [Tell(PeerJoined(name, self._address(new))), MemberUp(peer, meta.boot)] if lives else []
+            return [Emit(PeerJoined(name, self._address(new))), MemberUp(peer, meta.boot)] if lives else []
         # Detect a restart by the nonce. The boot number also rises when a member runs out of incarnations.
         if old.meta.nonce != meta.nonce and lives:
-            return [Tell(PeerRestarted(name, self._address(new))), MemberUp(peer, meta.boot)]
+            return [Emit(PeerRestarted(name, self._address(new))), MemberUp(peer, meta.boot)]
         if lives and not lived:
-            return [Tell(PeerRecovered(name)), MemberUp(peer, meta.boot)]
+            return [Emit(PeerRecovered(name)), MemberUp(peer, meta.boot)]
         if lived and not lives:
             if meta.key in self._superseded:
                 event: Event = NameTakenOver(name, self._superseded[meta.key])
             else:
                 event = PeerLeft(name) if new.state == LEFT else PeerLost(name)
-            return [Tell(event), MemberDown(peer, left=new.state == LEFT)]
+            return [Emit(event), MemberDown(peer, left=new.state == LEFT)]
         if old.state == SUSPECT and new.state == ALIVE:
-            return [Tell(PeerRecovered(name)), MemberReached(peer)]
+            return [Emit(PeerRecovered(name)), MemberReached(peer)]
         if old.state == ALIVE and new.state == SUSPECT:
-            return [Tell(PeerSuspected(name))]
+            return [Emit(PeerSuspected(name))]
         return []
 
     def _address(self, standing: Standing) -> str:
@@ -330,7 +330,7 @@ class MemberStates:
         if rival_key == self._member_table.me:
             self.dirty = True
             return [
-                Tell(NameTakenOver(meta.name, certificate.generation)),
+                Emit(NameTakenOver(meta.name, certificate.generation)),
                 Stop(
                     f"the name {meta.name!r} was enrolled again (generation {certificate.generation}) and "
                     "runs elsewhere; this node's credentials are out of date"
@@ -361,7 +361,7 @@ class MemberStates:
         if is_reported:
             return []
         self._deadlines.set(("silence", meta.key), now + REFUSED_SILENCE)
-        return [Tell(PeerTooOld(meta.name, meta.facts.host, meta.facts.software))]
+        return [Emit(PeerTooOld(meta.name, meta.facts.host, meta.facts.software))]
 
     def silence_due(self, key: bytes, now: float) -> Out:
         """Suspect a refused member that has long been silent. It refutes through a member that accepts it."""
@@ -414,7 +414,7 @@ class MemberStates:
         self._complained_at = now
         standing = self._member_table.by_key.get(peer[:8])
         name = standing.meta.name if standing is not None else peer.hex()[:12]
-        return [Tell(PeerProtocolError(name, reason))]
+        return [Emit(PeerProtocolError(name, reason))]
 
     # --- tombstones -------------------------------------------------------------------------------
 
@@ -485,18 +485,18 @@ class Expiry:
             return []
         if ended is not None:
             event = PeerLeft(meta.name) if ended.retires else NameTakenOver(meta.name, ended.generation)
-            return [Tell(event), MemberDown(meta.peer, left=True)]
+            return [Emit(event), MemberDown(meta.peer, left=True)]
         place = next(iter(self._routes.addresses(standing)), None)
         certificate = self._states.certificate_of(meta.peer)
         remedy = "" if certificate is None else f": {certificate.renewal}"
         reason = f"the certificate of {meta.name!r} has expired (is a clock wrong?){remedy}"
         refused = StrangerRefused("" if place is None else str(place), reason)
-        return [Tell(refused), MemberDown(meta.peer, left=True)]
+        return [Emit(refused), MemberDown(meta.peer, left=True)]
 
     def _unmute(self, standing: Standing) -> Out:
         meta = standing.meta
         self._member_table.unmute(meta.key)
         self._states.dirty = True
         return (
-            [Tell(PeerRecovered(meta.name)), MemberUp(meta.peer, meta.boot)] if standing.state < DEAD else []
+            [Emit(PeerRecovered(meta.name)), MemberUp(meta.peer, meta.boot)] if standing.state < DEAD else []
         )

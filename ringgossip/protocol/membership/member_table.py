@@ -19,7 +19,7 @@ from struct import Struct
 from typing import Final
 
 from ringgossip.identity.member import Member, MemberState
-from ringgossip.protocol.core import Draw
+from ringgossip.protocol.core import RandomSource
 from ringgossip.protocol.membership.node_metadata import NodeMetadata
 
 # --- the table --------------------------------------------------------------------------------
@@ -86,7 +86,7 @@ def read_updates(packed: bytes) -> list[Update]:
     return [update for update in _UPDATE.iter_unpack(packed) if update[3] <= LEFT]
 
 
-def draw_below(rng: Draw, bound: int) -> int:
+def draw_below(rng: RandomSource, bound: int) -> int:
     """Return a random integer in [0, bound)."""
     return int(rng.random() * bound)
 
@@ -217,7 +217,7 @@ class MemberTable:
             if place < self._next:
                 self._next -= 1
 
-    def next_target(self, rng: Draw) -> bytes | None:
+    def next_target(self, rng: RandomSource) -> bytes | None:
         """Return the next member to probe: each member once per round, in a new order every round.
 
         Each call does one step of a shuffle, so all remaining members, including new ones, are equally
@@ -235,7 +235,7 @@ class MemberTable:
         self._next = place + 1
         return key
 
-    def sample(self, rng: Draw, count: int, but: bytes | None = None) -> list[bytes]:
+    def sample(self, rng: RandomSource, count: int, but: bytes | None = None) -> list[bytes]:
         """Return up to `count` distinct random live members, excluding this node and `but`."""
         ring = self._ring
         if len(ring) <= count + 1:

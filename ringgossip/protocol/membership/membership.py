@@ -26,16 +26,16 @@ from ringgossip.protocol.core import (
     LINK,
     NEVER,
     Choose,
-    Draw,
+    Emit,
     HeartbeatReceived,
     MemberDown,
     MemberReached,
     Out,
+    RandomSource,
     Send,
     Signer,
     Source,
     Stop,
-    Tell,
 )
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.failure_detector import LocalHealth, Prober
@@ -60,15 +60,15 @@ from ringgossip.protocol.settings import GossipSettings, MembershipSettings
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import (
     Ack,
-    Cards,
-    CardsWanted,
     Gossip,
+    IndirectAck,
     MembersPage,
     Message,
+    Metadata,
+    MetadataWanted,
     Nack,
     Ping,
     PingRequest,
-    Vouch,
 )
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class Membership:
         nonce: bytes,
         settings: MembershipSettings,
         gossip: GossipSettings,
-        rng: Draw,
+        rng: RandomSource,
         certificates: "Callable[[PeerId], NodeCertificate | None]",
         ended: "Callable[[NodeCertificate], NodeCertificate | None]" = lambda certificate: None,
         extended: "Callable[[NodeCertificate], NodeCertificate]" = lambda certificate: certificate,
@@ -193,12 +193,12 @@ class Membership:
             Ping: self._hear_ping,
             Ack: self._hear_ack,
             PingRequest: self._prober.help,
-            Vouch: self._hear_vouch,
+            IndirectAck: self._on_indirect_ack,
             Nack: self._hear_nack,
             Gossip: self._push_pull.hear_gossip,
             MembersPage: self._push_pull.hear_page,
-            CardsWanted: self._push_pull.hear_wishes,
-            Cards: self._push_pull.hear_metas,
+            MetadataWanted: self._push_pull.hear_wishes,
+            Metadata: self._push_pull.hear_metas,
         }
 
     # --- queries ----------------------------------------------------------------------------------
@@ -521,9 +521,9 @@ class Membership:
 
     def _hear_ourselves(self, message: Message, source: Source, now: float) -> Out:
         """Handle a message sent with our own key: either our own message looped back, or a clone's."""
-        if isinstance(message, Cards):
+        if isinstance(message, Metadata):
             return self._push_pull.hear_metas(message, self.me, source, now)
-        if isinstance(message, CardsWanted):
+        if isinstance(message, MetadataWanted):
             return self._push_pull.hear_wishes(message, self.me, source, now)
         if isinstance(message, Ping | Ack) and isinstance(source, Address):
             boot, mine = PULSE.unpack(message.pulse)[0], self._broadcaster.me.meta.boot
@@ -532,7 +532,7 @@ class Membership:
                 return out or self._push_pull.want((self._key,), (), self.me, source, now)
             if boot < mine and isinstance(message, Ping):
                 return [
-                    Send(source, Cards((self.own_meta,), (), b""), DATAGRAM),
+                    Send(source, Metadata((self.own_meta,), (), b""), DATAGRAM),
                     Send(source, self._broadcaster.ack(message.number, None), DATAGRAM),
                 ]
         return []
@@ -562,15 +562,15 @@ class Membership:
                 if self._routes.answered(standing, source, now):
                     out.append(MemberReached(sender))
             elif ours and self._routes.answered_on_link(standing, now):
-                out.append(Tell(DatagramsBlocked(standing.meta.name)))
+                out.append(Emit(DatagramsBlocked(standing.meta.name)))
         return out
 
-    def _hear_vouch(self, message: Vouch, sender: PeerId, source: Source, now: float) -> Out:
-        key = self._prober.vouched(message.number)
+    def _on_indirect_ack(self, message: IndirectAck, sender: PeerId, source: Source, now: float) -> Out:
+        key = self._prober.acked_indirectly(message.number)
         standing = self._table.get(key) if key is not None else None
         if standing is None:
             return []
-        self._routes.vouched_for(standing, sender[:8])
+        self._routes.reached_through(standing, sender[:8])
         boot, incarnation, *_ = PULSE.unpack(message.pulse)
         return self._states.hear(standing, (boot, incarnation, ALIVE), NOBODY, now)
 
@@ -591,7 +591,7 @@ class Membership:
         meta = standing.meta
         if boot < meta.boot:
             # An older boot is a replay or a clone. Send the newer metadata, which makes a clone stop.
-            out.append(answer(sender, source, Cards((meta.packed,), (), b"")))
+            out.append(answer(sender, source, Metadata((meta.packed,), (), b"")))
             return standing
         if boot > meta.boot or version > meta.version:
             out += self._push_pull.want((key,), (), sender, source, now)
@@ -672,7 +672,7 @@ class Membership:
                     break
         out = self._seeds.wake(now)
         self._schedule_seeds()
-        return out + self._push_pull.knock(out)
+        return out + self._push_pull.send_list_to_seeds(out)
 
     def _schedule_seeds(self) -> None:
         self._deadlines.set(("seeds", 0), self._seeds.next_wakeup())

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from ringgossip._base.bounded import put_newest
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, Draw, NeedLink, Out, Send, Source
+from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, NeedLink, Out, RandomSource, Send, Source
 from ringgossip.protocol.membership.failure_detector import Prober
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.local_node import LocalNode
@@ -36,7 +36,7 @@ from ringgossip.protocol.membership.node_metadata import NodeMetadata, read_meta
 from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
-from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Cards, CardsWanted, Gossip, MembersPage
+from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Gossip, MembersPage, Metadata, MetadataWanted
 
 # --- push-pull --------------------------------------------------------------------------------
 
@@ -116,7 +116,7 @@ def compare(page: MembersPage, member_table: MemberTable) -> Difference:
     return found
 
 
-def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Iterator[Cards]:
+def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Iterator[Metadata]:
     """Pack (standing, metadata, certificate) entries into messages of at most `room` bytes.
 
     The metadata and certificate may be `b""`. A state is sent in the same message as its metadata, so that
@@ -129,10 +129,10 @@ def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
     for standing, meta, certificate in found:
         size = UPDATE_BYTES + len(meta) + 3 + len(certificate) + 3
         if certificate and size > room:
-            yield Cards((), (certificate,), b"")
+            yield Metadata((), (certificate,), b"")
             size, certificate = size - len(certificate), b""
         if states and (size > left or len(states) >= _MAX_METAS):
-            yield Cards(tuple(metas), tuple(certificates), b"".join(states))
+            yield Metadata(tuple(metas), tuple(certificates), b"".join(states))
             metas, certificates, states, left = [], [], [], room
         left -= size
         states.append(standing.list_entry())
@@ -141,7 +141,7 @@ def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
         if certificate:
             certificates.append(certificate)
     if states:
-        yield Cards(tuple(metas), tuple(certificates), b"".join(states))
+        yield Metadata(tuple(metas), tuple(certificates), b"".join(states))
 
 
 class PushPull:
@@ -279,9 +279,9 @@ class PushPull:
             first, second = first[:_MAX_REQUEST_KEYS], second[:_MAX_REQUEST_KEYS]
         for key in (*first, *second):
             put_newest(asked, key, now, _MAX_ASKED)
-        return [answer(sender, source, CardsWanted(b"".join(first), b"".join(second)))]
+        return [answer(sender, source, MetadataWanted(b"".join(first), b"".join(second)))]
 
-    def hear_wishes(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
+    def hear_wishes(self, message: MetadataWanted, sender: PeerId, source: Source, now: float) -> Out:
         """Answer a request for metadata."""
         found: list[tuple[Standing, bool, bool]] = []
         for keys, with_certificate in ((message.known, False), (message.strangers, True)):
@@ -354,7 +354,7 @@ class PushPull:
                 out += self._states.admit(meta, stated.get(meta.key), effective_origin, now)
         return out
 
-    def hear_metas(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
+    def hear_metas(self, message: Metadata, sender: PeerId, source: Source, now: float) -> Out:
         """Handle a reply to a member list or to a metadata request."""
         if not message.metas and message.certificates:
             return self._states.learn(message.certificates, sender, now)
@@ -370,7 +370,7 @@ class PushPull:
         """Send our whole list over the link to `peer`, which replies with any newer entries."""
         return [Send(peer, page, LINK) for page in pages(self._member_table, True)]
 
-    def knock(self, dialled: Out) -> Out:
+    def send_list_to_seeds(self, dialled: Out) -> Out:
         """Send our list by datagram to the seeds being dialled: handshakes are slow during a mass join."""
         if self._routes.by_link_alone:
             return []
@@ -461,7 +461,7 @@ class Reconnecting:
         broadcaster: Broadcaster,
         prober: Prober,
         deadlines: Deadlines,
-        rng: Draw,
+        rng: RandomSource,
     ) -> None:
         self._settings = settings
         self._member_table = member_table

@@ -30,7 +30,7 @@ class _Route:
     indirect: bool = False  # reachable only through other members
     is_reported: bool = False
     probes: int = 0
-    voucher: bytes | None = None  # the member that last reached it for us, or introduced it
+    helper: bytes | None = None  # the member that last reached it for us, or introduced it
 
 
 class Routes:
@@ -106,10 +106,10 @@ class Routes:
         route = self._ways.get(key)
         return route is not None and route.indirect
 
-    def voucher(self, key: bytes) -> bytes | None:
+    def helper(self, key: bytes) -> bytes | None:
         """Return the member that last reached this one for us, or that introduced it."""
         route = self._ways.get(key)
-        return None if route is None else route.voucher
+        return None if route is None else route.helper
 
     # --- observations -----------------------------------------------------------------------------
 
@@ -161,10 +161,10 @@ class Routes:
             return True
         return False
 
-    def vouched_for(self, standing: Standing, voucher: bytes) -> None:
-        """Record that `voucher` reached a member that we could not."""
+    def reached_through(self, standing: Standing, helper: bytes) -> None:
+        """Record that `helper` reached a member that we could not."""
         route = self._route(standing.meta.key)
-        route.voucher = voucher
+        route.helper = helper
         route.missed += 1
         if route.missed >= 2:
             route.indirect = True
@@ -173,7 +173,7 @@ class Routes:
         """Reset the route to a new or restarted member, and prefer `by` as its indirect-probe helper."""
         self.forget(key)
         if by != key:
-            self._route(key).voucher = by
+            self._route(key).helper = by
 
     def missed(self, standing: Standing) -> None:
         """Handle a failed probe: fall back from a learned address to the advertised ones."""

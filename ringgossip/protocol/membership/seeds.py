@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.identity import Address
-from ringgossip.protocol.core import NEVER, Dial, Draw, Out
+from ringgossip.protocol.core import NEVER, Dial, Out, RandomSource
 from ringgossip.protocol.settings import MembershipSettings
 
 CONFIGURED = "config"
@@ -28,7 +28,7 @@ _MAX_FAILURES = 16  # The backoff has stopped growing by then.
 class Seeds:
     """Decides when to dial each seed."""
 
-    def __init__(self, own: tuple[Address, ...], settings: MembershipSettings, rng: Draw) -> None:
+    def __init__(self, own: tuple[Address, ...], settings: MembershipSettings, rng: RandomSource) -> None:
         """`own` holds the addresses that this node advertises."""
         self._own = own
         self._sources: dict[str, tuple[Address, ...]] = {}

@@ -71,7 +71,7 @@ _ANTI_ENTROPY = (
     wire.RecordsWanted,
     wire.CertificatesWanted,
 )
-_DIAL_BACK = (wire.Echo, wire.KnockWanted, wire.Knocked)
+_DIAL_BACK = (wire.Echo, wire.DialBackWanted, wire.DialBackResult)
 
 # Handlers take (machines, message, sender, source, now). Other messages are the driver's, and are ignored.
 _MESSAGES: dict[type, _Row] = {
@@ -84,7 +84,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.Hello], on_links.on_hello),
     **_message([wire.WallClock], on_links.on_wall_clock),
     **_message([wire.DialMe], on_members.on_dial_requested),
-    **_message([wire.SignalTold], on_members.on_forwarded_signal),
+    **_message([wire.SignalForwarded], on_members.on_forwarded_signal),
     **_message([wire.Certificates], on_certificates.on_certificates_received),
     **_message([wire.Extensions], on_certificates.on_extensions_received),
     **_message(
@@ -133,9 +133,9 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.Pledged], on_remote_copies.on_pledge_answered),
     **_message([wire.VerifyWanted], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
     **_message([wire.Verified], lambda m, msg, peer, _, now: m.verification.receive(msg, peer)),
-    **_message([wire.PlaceWanted], on_remote_copies.on_location_requested),
+    **_message([wire.SharedPathWanted], on_remote_copies.on_location_requested),
     **_message(
-        [wire.Placed],
+        [wire.SharedPath],
         lambda m, msg, peer, _, now: m.shared_storage.on_location_received(peer, msg.entry, msg.place, now),
     ),
     **_message(_ABOUT_BUCKET, lambda m, msg, peer, _, now: m.bucket.receive(msg, peer, now)),
@@ -197,7 +197,7 @@ _FIRST_TAG_AFTER_RUMORS = 30
 _LINKS_ONLY = frozenset([wire.Hello, wire.CatalogRoot, *_tagged(_FIRST_TAG_AFTER_RUMORS, max(wire.MESSAGES))])
 
 # The outputs that state machines react to; all others concern only the driver.
-_OBSERVED = frozenset((*_NOTICES, core.Tell, core.Published, core.PublishRefused))
+_OBSERVED = frozenset((*_NOTICES, core.Emit, core.Published, core.PublishRefused))
 
 
 def receive(
@@ -275,7 +275,7 @@ def _expand(m: Machines, out: core.Out, effects: list[Any], events: list[Event],
         row = _NOTICES.get(type(item))
         if row is None:
             effects.append(item)
-            if type(item) is core.Tell:
+            if type(item) is core.Emit:
                 events.append(item.event)
             elif isinstance(item, core.Published | core.PublishRefused) and is_from_task(item.ticket):
                 # A task, such as a rollback, has published this, and awaits the answer.

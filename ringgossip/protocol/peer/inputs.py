@@ -27,19 +27,19 @@ from ringgossip.protocol.core import (
     Cause,
     Choose,
     Draft,
-    Draw,
     Effect,
+    Emit,
     GameId,
     LinkId,
     Out,
     PersistCertificate,
+    RandomSource,
     RemoveCopy,
     Restored,
     RouteFailed,
     RouteWorked,
     Signer,
     Source,
-    Tell,
 )
 from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata
 from ringgossip.protocol.peer import (
@@ -60,7 +60,7 @@ from ringgossip.protocol.peer.verbs.table import TASKS
 from ringgossip.protocol.replicas.deleted_games.extraction import ExtractJob
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.wire.messages import Message, SignalTold
+from ringgossip.wire.messages import Message, SignalForwarded
 
 
 class PeerCore:
@@ -77,7 +77,7 @@ class PeerCore:
         boot: int,
         nonce: bytes,
         restored: Restored,
-        rng: Draw,
+        rng: RandomSource,
         now: float,
         choose: Choose | None = None,
     ) -> None:
@@ -101,7 +101,7 @@ class PeerCore:
         if m.tasks.next_wakeup() <= now:
             effects = finish(m, m.tasks.wake(now), now)
             # Only events are news to the tasks; their other effects must not resume them for ever.
-            m.tasks.changed = any(type(effect) is Tell for effect in effects)
+            m.tasks.changed = any(type(effect) is Emit for effect in effects)
             return effects
         due, scope = m.schedule.to_wake(now)
         effects = []
@@ -397,7 +397,7 @@ class PeerCore:
         peer = m.membership.peer_named(event.node_id)
         if peer is not None:
             signal_name = next(name for name, kind in SIGNALS.items() if type(event) is kind)
-            out += m.unsent_messages.say(peer, SignalTold(signal_name, event.node_id, event.config_key))
+            out += m.unsent_messages.say(peer, SignalForwarded(signal_name, event.node_id, event.config_key))
         return finish(m, out, now)
 
     # --- links ------------------------------------------------------------------------------------
@@ -440,10 +440,10 @@ class PeerCore:
             return finish(m, m.reachability.ask_again(), now)
         return finish(m, m.reachability.ask(), now)
 
-    def knocked(self, peer: PeerId, request: int, reason: str, clock: int, now: float) -> list[Effect]:
+    def dialled_back(self, peer: PeerId, request: int, reason: str, clock: int, now: float) -> list[Effect]:
         """Handle the result of a dial-back that `peer` requested; `reason` is empty on success."""
         m = self.machines
-        return finish(m, m.reachability.knocked(peer, request, reason, clock), now)
+        return finish(m, m.reachability.dialled_back(peer, request, reason, clock), now)
 
     def may_open_bulk(self, peer: PeerId, now: float) -> bool:
         """Return whether to try a bulk connection to this peer. True counts as its breaker's trial."""
@@ -481,7 +481,7 @@ class PeerCore:
         m = self.machines
         out: Out = []
         if not m.breakers.has_failures(peer, BY_BULK):
-            out.append(Tell(BulkConnectionFailed(m.membership.name_of(peer), reason)))
+            out.append(Emit(BulkConnectionFailed(m.membership.name_of(peer), reason)))
         out.append(RouteFailed(peer, BY_BULK, reason, in_use))
         return finish(m, out, now)
 
@@ -511,7 +511,7 @@ class PeerCore:
         if m.remembered.is_guess(address) and m.catalog.newest(name) is None:
             return []  # Another cluster has taken over the address of a former member.
         event = GossipKeysRefused(name, address, reason)
-        return finish(m, m.event_throttle.tell(name, event, now), now)
+        return finish(m, m.event_throttle.emit(name, event, now), now)
 
     def misbehaved(self, sender: PeerId, reason: str, now: float) -> list[Effect]:
         """Count a member's protocol violation, and emit a rate-limited event."""

@@ -37,7 +37,16 @@ from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import BY_DIALLING, NEVER, Choose, Draw, LinkId, Machine, Restored, Signer
+from ringgossip.protocol.core import (
+    BY_DIALLING,
+    NEVER,
+    Choose,
+    LinkId,
+    Machine,
+    RandomSource,
+    Restored,
+    Signer,
+)
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
 from ringgossip.protocol.key_rotation import KeyRotation
@@ -126,7 +135,7 @@ class Machines:
         boot: int,
         nonce: bytes,
         restored: Restored,
-        rng: Draw,
+        rng: RandomSource,
         now: float,
         choose: Choose | None = None,
     ) -> None:

@@ -9,7 +9,7 @@ from ringgossip.identity import Address
 from ringgossip.identity.certificate import expired
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.bucket.jobs import Result
-from ringgossip.protocol.core import BucketChanged, BucketRead, Out, Tell, VerifyRecords
+from ringgossip.protocol.core import BucketChanged, BucketRead, Emit, Out, VerifyRecords
 from ringgossip.protocol.membership.node_metadata import fault_of, read_meta
 from ringgossip.protocol.peer import on_certificates, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
@@ -129,4 +129,4 @@ def _report_own_version_stored(m: Machines, key: ArtifactKey) -> Out:
     visible = m.versions.visible(key)
     if visible is None or m.bucket.contents.newest.get(key.hash) != entry_of(visible):
         return []
-    return [Tell(CopyConfirmed(key.text, visible.sequence, BUCKET_NAME))]
+    return [Emit(CopyConfirmed(key.text, visible.sequence, BUCKET_NAME))]

@@ -13,6 +13,7 @@ from ringgossip.identity.certificate import TOKEN_NAMES, NodeCertificate
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import (
     LINK,
+    Emit,
     LimitHit,
     NeedCertificate,
     NeedLink,
@@ -21,7 +22,6 @@ from ringgossip.protocol.core import (
     Send,
     Source,
     Stop,
-    Tell,
 )
 from ringgossip.protocol.membership.token_admission import TOO_MANY
 from ringgossip.protocol.peer import on_members
@@ -94,7 +94,7 @@ def store_certificate(m: Machines, certificate: NodeCertificate, now: float) -> 
 
 def _on_name_retired(m: Machines, order: NodeCertificate, now: float) -> Out:
     """Handle the authority's order that retires a node or a token."""
-    out: Out = [Tell(NodeRetired(order.name, order.generation))]
+    out: Out = [Emit(NodeRetired(order.name, order.generation))]
     retired_nodes = set(m.catalog.nodes_of(order.name))
     if m.catalog.cutoffs.is_any_by(retired_nodes):
         # The checkpoints of other authors that its cutoffs had ended are listed again.
@@ -170,9 +170,9 @@ def _on_revocation(m: Machines, now: float) -> Out:
 def on_own_revocation(m: Machines, proof: NodeCertificate) -> Out:
     """Handle the revocation of our own credentials: warn if retired, stop if the name was re-enrolled."""
     if proof.retires:
-        return [Tell(CertificateExpires(0, _retirement_problem(m, proof).message))]
+        return [Emit(CertificateExpires(0, _retirement_problem(m, proof).message))]
     reason = f"{why_revoked(proof)}; this node's credentials are out of date"
-    return [Tell(NameTakenOver(m.name, proof.generation)), Stop(reason)]
+    return [Emit(NameTakenOver(m.name, proof.generation)), Stop(reason)]
 
 
 def problems(m: Machines) -> list[Problem]:

@@ -29,10 +29,10 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import (
     Cause,
     Drop,
+    Emit,
     Evict,
     Out,
     RemoveCopy,
-    Tell,
     UnreadableHere,
 )
 from ringgossip.protocol.peer.machines import Machines
@@ -47,7 +47,7 @@ def on_download_finalised(m: Machines, record: Record, path: str, now: float) ->
     out = on_copy_added(m, record, now)
     m.count("artifacts_completed")
     if m.versions.visible(record.key) == record:
-        out.append(Tell(ArtifactCompleted(record.key.text, record.sequence, record.size, path)))
+        out.append(Emit(ArtifactCompleted(record.key.text, record.sequence, record.size, path)))
     out += m.transfer.phases.finalised(record, now)
     return out
 
@@ -99,7 +99,7 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     if overwritten is not None:  # Its author signed two versions with one sequence.
         out += on_copy_dropped(m, overwritten, now)
     if keeps_previous and previous is not None:
-        out.append(Tell(_shrank_event(previous, record)))
+        out.append(Emit(_shrank_event(previous, record)))
 
     # Notify the machines that wait for it, or that may now upload, remove or offer something.
     m.offers.forget_offerers(record.key)
@@ -189,7 +189,7 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
         # A reader may have written to it through a second path.
         out += m.older_version_repair.fetch(record, now)
     if record.origin == m.name:
-        out.append(Tell(PublicationWithdrawn(record.key.text, record.sequence, reason)))
+        out.append(Emit(PublicationWithdrawn(record.key.text, record.sequence, reason)))
     if deleted:
         m.demand.forget(record.key)
         out += m.flags.mark_evicted(record)
@@ -232,10 +232,10 @@ def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     if goes_into_trash:
         out += m.trash.put(record, now)
         if was_delivered:
-            out.append(Tell(ArtifactSetAside(record.key.text, record.sequence)))
+            out.append(Emit(ArtifactSetAside(record.key.text, record.sequence)))
     else:
         out.append(Evict(record))
-        out.append(Tell(ArtifactEvicted(record.key.text, record.sequence, removal.reason, holder_names)))
+        out.append(Emit(ArtifactEvicted(record.key.text, record.sequence, removal.reason, holder_names)))
         out += m.trash.forget(record)
     return out
 
@@ -308,7 +308,7 @@ def on_shared_copy_unreadable(m: Machines, notice: UnreadableHere, now: float) -
         f"{m.rules.storage_group}, but it cannot be read here: {notice.reason}; "
         "see `shared_folder` of node.yaml"
     )
-    out = m.event_throttle.tell(holder_name, event, now)
+    out = m.event_throttle.emit(holder_name, event, now)
     if notice.asked:
         code, fetch_effects = m.fetching.fetch(record, PRIORITIES.index("low"), None, now)
         out += fetch_effects

@@ -96,7 +96,7 @@ def _refuse_revoked_peer(
     out += m.membership.dial_failed(address, None, now)
     m.count("strangers_refused")
     # Throttle by reason, because the peer reconnects from a different port each time.
-    out += m.event_throttle.tell(reason, StrangerRefused(str(address), reason), now)
+    out += m.event_throttle.emit(reason, StrangerRefused(str(address), reason), now)
     return out
 
 
@@ -106,7 +106,7 @@ def on_outsider_refused(m: Machines, address: str, reason: str, now: float) -> O
     # Ignore the port, which changes with every connection.
     host, _, _port = address.rpartition(":")
     subject = f"{host} {reason}"
-    return m.event_throttle.tell(subject, StrangerRefused(address, reason), now)
+    return m.event_throttle.emit(subject, StrangerRefused(address, reason), now)
 
 
 def on_hello(m: Machines, hello: Hello, sender: PeerId, source: Source, now: float) -> Out:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from ringgossip.events import NodeRecovered, PeerProtocolError, Signal, signal
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
+    Emit,
     LimitHit,
     LimitsReached,
     MemberDown,
@@ -14,11 +15,10 @@ from ringgossip.protocol.core import (
     RouteFailed,
     RouteWorked,
     Source,
-    Tell,
 )
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.wire.messages import DialMe, SignalTold
+from ringgossip.wire.messages import DialMe, SignalForwarded
 
 
 def on_member_up(m: Machines, notice: MemberUp, now: float) -> Out:
@@ -159,7 +159,7 @@ def on_link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) 
 
 def on_signal(m: Machines, event: Signal, now: float) -> Out:
     """Handle an application's signal about a node."""
-    out: Out = [Tell(event)]
+    out: Out = [Emit(event)]
     if isinstance(event, NodeRecovered):
         # Connectivity is back, so do not wait for open breakers.
         for peer in _peers_reachable_again(m, event.node_id):
@@ -178,7 +178,9 @@ def _peers_reachable_again(m: Machines, recovered_node: str) -> Iterable[PeerId]
     return [peer]
 
 
-def on_forwarded_signal(m: Machines, message: SignalTold, sender: PeerId, source: Source, now: float) -> Out:
+def on_forwarded_signal(
+    m: Machines, message: SignalForwarded, sender: PeerId, source: Source, now: float
+) -> Out:
     """Handle a signal about this node that another node forwarded."""
     try:
         event = signal(message.kind, {"node_id": message.node, "config_key": message.config_key})
@@ -193,7 +195,7 @@ def on_protocol_violation(m: Machines, sender: PeerId, reason: str, now: float) 
     """Count a member's protocol violation, and emit a rate-limited event."""
     m.count("protocol_errors")
     name = m.membership.name_of(sender)
-    return m.event_throttle.tell(name, PeerProtocolError(name, reason), now)
+    return m.event_throttle.emit(name, PeerProtocolError(name, reason), now)
 
 
 def on_resource_limit_hit(m: Machines, notice: LimitHit, now: float) -> Out:

@@ -26,6 +26,7 @@ from ringgossip.protocol.catalog.admission import Offered
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import (
     BucketProgressed,
+    Emit,
     Expired,
     HeartbeatReceived,
     Out,
@@ -33,7 +34,6 @@ from ringgossip.protocol.core import (
     RankChanged,
     Source,
     SurvivorChanged,
-    Tell,
     WantChanged,
 )
 from ringgossip.protocol.peer import on_copies, on_members
@@ -212,13 +212,13 @@ def _on_record_replaced(m: Machines, record: Record, before: Record, now: float)
 def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
     """Pass a new record on: by gossip or, if a file has merely grown, only to those who need it now."""
     if not KINDS[record.kind].live:
-        return m.rumors.tell(record, now, but=sender)
+        return m.rumors.spread(record, now, but=sender)
     m.outline.update(record)
     out = m.batches.on_record_admitted(record, sender, now)
     has_only_new_content = record.is_routine
     if not has_only_new_content:
         m.announcing.forget(record.key)
-        return out + m.rumors.tell(record, now, but=sender)
+        return out + m.rumors.spread(record, now, but=sender)
     m.anti_entropy.expect_differences(until=now + m.settings.routine.spread_within)
     is_just_signed = sender is None
     if is_just_signed and before is not None:
@@ -232,16 +232,16 @@ def _report_admission(m: Machines, record: Record, was_listed: bool, now: float)
     artifact = record.key.text
     why_unlisted = m.catalog.unlisted(record)
     if not why_unlisted:
-        return [Tell(ArtifactAnnounced(artifact, record.sequence, record.size))]
+        return [Emit(ArtifactAnnounced(artifact, record.sequence, record.size))]
     if why_unlisted is Unlisted.EXPIRED:
         if not was_listed:
             return []  # We did not list it before either, so nothing has changed for our user.
-        return [Tell(_expiry_event(m, record))]
+        return [Emit(_expiry_event(m, record))]
     out: Out = []
     if why_unlisted is Unlisted.NOT_PERMITTED:
-        out += m.event_throttle.tell(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
+        out += m.event_throttle.emit(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
     if record.withdrawn:
-        out.append(Tell(ArtifactWithdrawn(artifact, record.sequence)))
+        out.append(Emit(ArtifactWithdrawn(artifact, record.sequence)))
     return out
 
 
@@ -300,7 +300,7 @@ def _report_conflict(m: Machines, record: Record) -> Out:
     winner, loser = conflict
     if winner.root == loser.root:
         return []
-    return [Tell(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin))]
+    return [Emit(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin))]
 
 
 def _report_author_change(m: Machines, record: Record, before: Record | None) -> Out:
@@ -321,7 +321,7 @@ def _report_author_change(m: Machines, record: Record, before: Record | None) ->
         return []  # A newcomer does not report the cluster's past.
     if before is not None and is_older(latest, before):
         return []  # this origin's previous version was already current
-    return [Tell(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
+    return [Emit(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
 
 
 def on_want_changed(m: Machines, change: WantChanged, now: float) -> Out:
@@ -416,7 +416,7 @@ def _newest_in_memory(m: Machines, record: Record) -> Record:
 def on_record_expired(m: Machines, notice: Expired, now: float) -> Out:
     """Handle a record whose lifetime has just ended."""
     record = notice.record
-    return [Tell(_expiry_event(m, record)), *on_artifact_ended(m, record, now)]
+    return [Emit(_expiry_event(m, record)), *on_artifact_ended(m, record, now)]
 
 
 def on_records_archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:

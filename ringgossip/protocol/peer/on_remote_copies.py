@@ -14,11 +14,11 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
+    Emit,
     Out,
     Rescanned,
     SendLocation,
     Source,
-    Tell,
 )
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
@@ -30,9 +30,9 @@ from ringgossip.wire.messages import (
     Message,
     NoChunks,
     OfferAnswered,
-    PlaceWanted,
     Pledged,
     Relayed,
+    SharedPathWanted,
 )
 
 _HAS_NO_CHUNKS = 0  # a value of `Have.state`
@@ -108,7 +108,7 @@ def _on_remote_copies_changed(m: Machines, holder: PeerId, added: list[bytes], n
                 continue
             if held.key.hash == key_hash_of(entry) and held.sequence == sequence:
                 m.rules.weights.on_member_pulled(holder, now)
-                out.append(Tell(CopyConfirmed(held.key.text, sequence, holder_name)))
+                out.append(Emit(CopyConfirmed(held.key.text, sequence, holder_name)))
 
     # Complete the offers, pushes and syncs that waited for these copies.
     for entry in added:
@@ -218,8 +218,8 @@ def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: f
         return []  # These are about one version. `spreading` notes only refusals of a whole kind.
     out: Out = []
     for effect in m.spreading.on_refusal(peer, newest.kind, code):
-        if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
-            out += m.event_throttle.tell(f"{peer.hex()} {newest.kind}", effect.event, now)
+        if isinstance(effect, Emit):  # throttled, in case the answer keeps changing
+            out += m.event_throttle.emit(f"{peer.hex()} {newest.kind}", effect.event, now)
     return out
 
 
@@ -234,7 +234,7 @@ def on_pledge_answered(m: Machines, message: Pledged, sender: PeerId, source: So
 
 
 def on_location_requested(
-    m: Machines, message: PlaceWanted, sender: PeerId, source: Source, now: float
+    m: Machines, message: SharedPathWanted, sender: PeerId, source: Source, now: float
 ) -> Out:
     """Reveal the location of our copy, but only to a peer that shares our disk."""
     return [SendLocation(sender, message.entry, _copy_to_reveal(m, message.entry, sender))]

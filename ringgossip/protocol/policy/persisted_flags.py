@@ -11,7 +11,7 @@ the outdated files of a disk that was restored (`OVERTAKEN`), and the models tha
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.core import Effect, Notice, Remember
+from ringgossip.protocol.core import Effect, Notice, PersistFlag
 from ringgossip.protocol.flag_rows import FlagRows, replaced_models, store_replaced_model
 
 ASKED = "asked"
@@ -196,7 +196,7 @@ class PersistedFlags:
             oldest = next(iter(table))
             out += self._forget(flag, oldest)
         table[key] = number
-        out.append(Remember(key, flag, number))
+        out.append(PersistFlag(key, flag, number))
         return out
 
     def _forget(self, flag: str, key: ArtifactKey) -> list[Effect | Notice]:
@@ -204,4 +204,4 @@ class PersistedFlags:
         if key not in table:
             return []
         del table[key]
-        return [Remember(key, flag, _DELETE_ROW)]
+        return [PersistFlag(key, flag, _DELETE_ROW)]

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import Draw
+from ringgossip.protocol.core import RandomSource
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.weighted_sampling import Turns
 from ringgossip.strategies import NEVER, PLANS, Plan
@@ -75,7 +75,7 @@ def push_targets(
     candidates: Iterable[Candidate],
     weight: Callable[[Candidate], float],
     turns: "Turns[PeerId]",
-    rng: Draw,
+    rng: RandomSource,
 ) -> list[Candidate]:
     """Return the peers to push a new publication to, in order.
 

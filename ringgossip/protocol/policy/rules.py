@@ -21,7 +21,7 @@ from ringgossip.filters import with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import all_kinds
-from ringgossip.protocol.core import NEVER, Out, Tell
+from ringgossip.protocol.core import NEVER, Emit, Out
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,
     DECLINES,
@@ -269,7 +269,7 @@ class Rules:
             if old_codes.get(kind) != new_codes.get(kind):
                 verdict = may_receive(self.myself(), kind, self.settings.disk)
                 reason = verdict.sentence if isinstance(verdict, No) else ""
-                out.append(Tell(ReceivingChanged(kind, new_codes.get(kind, ""), reason)))
+                out.append(Emit(ReceivingChanged(kind, new_codes.get(kind, ""), reason)))
         return out
 
     def fits(self, kind: str, growth: int) -> bool:

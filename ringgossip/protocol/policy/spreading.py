@@ -6,7 +6,7 @@ from ringgossip.content.record import Record
 from ringgossip.events import PushRefused
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
-from ringgossip.protocol.core import Choose, Draw, Out, Tell
+from ringgossip.protocol.core import Choose, Emit, Out, RandomSource
 from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.policy.eligibility import (
     CODES,
@@ -33,7 +33,7 @@ class Spreading:
         holders: Callable[[Record], list[Candidate]],
         member: Callable[[PeerId], Member | None],
         alive: Callable[[], Sequence[PeerId]],
-        rng: Draw,
+        rng: RandomSource,
         choose: Choose | None,
     ) -> None:
         """`holders` returns the members that pull a version without being asked to."""
@@ -89,7 +89,7 @@ class Spreading:
                 self._reported_refusals[peer, kind] = ""  # Its next refusal is reported again.
                 continue
             if verdict.code != self._reported_refusals.get((peer, kind), ""):
-                out.append(Tell(PushRefused(candidate.name, kind, verdict.code, verdict.sentence)))
+                out.append(Emit(PushRefused(candidate.name, kind, verdict.code, verdict.sentence)))
             self._reported_refusals[peer, kind] = verdict.code
         return out
 
@@ -101,7 +101,7 @@ class Spreading:
         if member is None or code == reported_code:
             return []
         sentence = f"{member.name}: {CODES.get(code, code)}"
-        return [Tell(PushRefused(member.name, kind, code, sentence))]
+        return [Emit(PushRefused(member.name, kind, code, sentence))]
 
     def partners(self, count: int) -> list[PeerId]:
         """Return up to `count` gossip partners, drawn with probability proportional to weight."""

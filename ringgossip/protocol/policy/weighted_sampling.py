@@ -12,7 +12,7 @@ from heapq import nsmallest
 from math import ceil, fsum, log
 from typing import Generic, TypeVar
 
-from ringgossip.protocol.core import Draw
+from ringgossip.protocol.core import RandomSource
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -21,7 +21,7 @@ Key = TypeVar("Key", bound=Hashable)
 OVERDUE_FACTOR = 5
 
 
-def sample(weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
+def sample(weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[Key]:
     """Return up to `count` distinct keys, sampled by weight without replacement.
 
     Weights must not be negative, and a key with weight 0 is never drawn. One random number is consumed per
@@ -42,13 +42,13 @@ class Turns(Generic[Key]):
     def __init__(self) -> None:
         self._missed_draws: dict[Key, int] = {}
 
-    def draw(self, weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
+    def draw(self, weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[Key]:
         """Return up to `count` keys of `weights`; overdue keys come first, longest wait first."""
         chosen = self.order(weights, count, rng)[:count]
         self.note(weights, chosen)
         return chosen
 
-    def order(self, weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
+    def order(self, weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[Key]:
         """Return all keys with positive weight in draw order; the caller will take `count` of them."""
         total = fsum(weights.values())
         drawn = sample(weights, len(weights), rng)

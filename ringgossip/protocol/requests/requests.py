@@ -27,7 +27,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
+from ringgossip.protocol.core import LINK, NEVER, Emit, NeedLink, Out, Send, SyncAnswered
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
@@ -112,13 +112,13 @@ def events_of(node: str, asked: SyncRequest, report: SyncReport) -> Out:
         bad = next((row for row in report.rows if not row.good), None)
         error = report.errors[0] if report.errors or bad is None else f"{bad.artifact}: {bad.text}"
         target = "" if bad is None else bad.target
-        return [Tell(DataSyncFailed(*common, target, report.duration, len(moved), size, error))]
+        return [Emit(DataSyncFailed(*common, target, report.duration, len(moved), size, error))]
     target = report.nodes[0] if len(report.nodes) == 1 else ""
-    out: Out = [Tell(DataSyncCompleted(*common, target, report.duration, len(moved), size))]
+    out: Out = [Emit(DataSyncCompleted(*common, target, report.duration, len(moved), size))]
     if asked.reason == ORPHANS:
         # Artifacts that were already present count as rescued too.
         safe = len({row.artifact for row in report.rows if row.good})
-        out.append(Tell(OrphanGamesRegistered(source, asked.config_key, safe, size)))
+        out.append(Emit(OrphanGamesRegistered(source, asked.config_key, safe, size)))
     return out
 
 
@@ -178,7 +178,7 @@ class Requests:
         self._requests[ticket] = request
         targets = (self._name,) if asked.source_node else asked.targets or ("all",)
         out: Out = [
-            Tell(
+            Emit(
                 DataSyncStarted(
                     asked.sync_type,
                     asked.data_type,

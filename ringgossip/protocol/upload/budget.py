@@ -9,7 +9,7 @@ from datetime import date
 
 from ringgossip.config.settings import Budget, Forward
 from ringgossip.events import BudgetSpent
-from ringgossip.protocol.core import NEVER, Effect, Notice, PersistSpent, Spent, Tell
+from ringgossip.protocol.core import NEVER, BudgetUsed, Effect, Emit, Notice, PersistSpent
 from ringgossip.protocol.links.rate_limits import TokenBucket
 
 SPENT = "byte budget spent until"
@@ -21,7 +21,7 @@ _PARTS = 64  # A crash forgets at most 1/64 of the budget.
 class Account:
     """This node's send budget and its usage."""
 
-    def __init__(self, budget: Budget, spent: Spent) -> None:
+    def __init__(self, budget: Budget, spent: BudgetUsed) -> None:
         self.budget = budget
         self._spent = spent
         self._day = spent.day
@@ -29,7 +29,7 @@ class Account:
         self._is_reported = False
 
     @property
-    def spent(self) -> Spent:
+    def spent(self) -> BudgetUsed:
         """The bytes sent, as of the latest known day."""
         return roll_over(self._spent, self._day)
 
@@ -93,8 +93,8 @@ class Account:
         self._is_reported = True
         month, spent = self.budget.send_bytes_per_month, self.spent
         if month is not None and spent.this_month >= month:
-            return [Tell(BudgetSpent("month", spent.this_month))]
-        return [Tell(BudgetSpent("day", spent.today))]
+            return [Emit(BudgetSpent("month", spent.this_month))]
+        return [Emit(BudgetSpent("day", spent.today))]
 
     def close(self) -> list[Effect | Notice]:
         """Persist any unwritten usage before shutdown."""
@@ -105,23 +105,23 @@ class Account:
 # --- the account, day by day -----------------------------------------------------
 
 
-def roll_over(spent: Spent, day: int) -> Spent:
+def roll_over(spent: BudgetUsed, day: int) -> BudgetUsed:
     """Return the usage as of `day`: the counters restart with each new day and month.
 
     A clock that goes backwards does not restore any budget.
     """
     if day <= spent.day:
         return spent
-    return Spent(day, 0, spent.this_month if _month(day) == _month(spent.day) else 0)
+    return BudgetUsed(day, 0, spent.this_month if _month(day) == _month(spent.day) else 0)
 
 
-def spend(spent: Spent, amount: int, day: int) -> Spent:
+def spend(spent: BudgetUsed, amount: int, day: int) -> BudgetUsed:
     """Return the usage after sending `amount` bytes on `day`."""
     now = roll_over(spent, day)
-    return Spent(now.day, now.today + amount, now.this_month + amount)
+    return BudgetUsed(now.day, now.today + amount, now.this_month + amount)
 
 
-def left(budget: Budget, spent: Spent, day: int) -> int | None:
+def left(budget: Budget, spent: BudgetUsed, day: int) -> int | None:
     """Return the bytes that may still be sent on `day` (at least 0), or None if there is no limit."""
     if budget.send_bytes_per_day is None and budget.send_bytes_per_month is None:
         return None  # Fast path: this runs for every chunk.
@@ -133,7 +133,7 @@ def left(budget: Budget, spent: Spent, day: int) -> int | None:
     return min(max(0, limit - used) for limit, used in limits if limit is not None)
 
 
-def spent_until(budget: Budget, spent: Spent, day: int) -> str:
+def spent_until(budget: Budget, spent: BudgetUsed, day: int) -> str:
     """Return a message saying when the budget renews; empty unless it is used up."""
     if left(budget, spent, day) != 0:
         return ""

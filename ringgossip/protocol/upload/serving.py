@@ -29,14 +29,14 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
-    Draw,
+    BudgetUsed,
     LimitHit,
     LinkId,
     Out,
+    RandomSource,
     Send,
     SendChunk,
     SendPages,
-    Spent,
 )
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.rate_limits import TokenBucket
@@ -163,12 +163,12 @@ class Serving:
         *,
         settings: UploadSettings,
         inventory: Inventory,
-        rng: Draw,
+        rng: RandomSource,
         now: float,
         limit_of: Callable[[PeerId], float | None] = lambda peer: None,
         weight_of: Callable[[PeerId], float] = lambda peer: 1.0,
         budget: Budget | None = None,
-        spent: Spent | None = None,
+        spent: BudgetUsed | None = None,
         rate: float | None = None,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
@@ -195,7 +195,7 @@ class Serving:
         self._accepts_planes = accepts_planes
         self._lag = lag or Lag()
         self._compression = Compression()
-        self.account = Account(budget or Budget(), spent or Spent())
+        self.account = Account(budget or Budget(), spent or BudgetUsed())
         # A granted chunk is sent at once, so allow only enough burst to make up for late wakeups.
         self._bucket = TokenBucket(rate, now, _BURST_SECONDS)
         self._queue = UploadQueue(settings.starving, weight_of, rng)
@@ -684,9 +684,9 @@ class Serving:
     def root_completed(self, root: bytes, now: float) -> Out:
         """Announce to interested peers that we now have the complete content."""
         self._progress.forget(root)
-        return self._tell_interested(root)
+        return self._announce_chunks(root)
 
-    def _tell_interested(self, root: bytes) -> Out:
+    def _announce_chunks(self, root: bytes) -> Out:
         return [message for peer in self._progress.interested(root) for message in self._have(root, peer)]
 
     def root_lost(self, root: bytes, now: float) -> Out:
@@ -694,7 +694,7 @@ class Serving:
         if self._inventory.available_chunks(root) is not None:
             return []
         self._progress.forget(root)
-        out = self._tell_interested(root)
+        out = self._announce_chunks(root)
         for requester in self._requesters.values():
             requests = sorted({wanted.request for wanted in requester.queue if wanted.root == root})
             requester.queue = [wanted for wanted in requester.queue if wanted.root != root]

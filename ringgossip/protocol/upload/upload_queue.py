@@ -32,7 +32,7 @@ from operator import attrgetter
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import NEVER, Draw
+from ringgossip.protocol.core import NEVER, RandomSource
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.download_order import share_of
 from ringgossip.protocol.upload.compression import Line
@@ -140,7 +140,7 @@ class Requester:
 class UploadQueue:
     """Chooses the next chunk to send, and tracks the chunks in flight."""
 
-    def __init__(self, starving: float, weight_of: Callable[[PeerId], float], rng: Draw) -> None:
+    def __init__(self, starving: float, weight_of: Callable[[PeerId], float], rng: RandomSource) -> None:
         self._limit = ConcurrencyLimit()
         self._starving = starving
         self._weight_of = weight_of

@@ -14,6 +14,7 @@ from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.core import (
     Drop,
     Effect,
+    Emit,
     Evict,
     Finalise,
     Persist,
@@ -21,7 +22,6 @@ from ringgossip.protocol.core import (
     Reserve,
     Send,
     SendChunk,
-    Tell,
 )
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.simulation.disk_effects import Change
@@ -94,12 +94,12 @@ class Checks:
 
     def watch_event(self, kind: type, check: Check) -> None:
         """Call `look(node, event)` for every emitted event of this type."""
-        if Tell not in self._checks:
-            self.watch(Tell, self._on_event)
+        if Emit not in self._checks:
+            self.watch(Emit, self._on_event)
         # Event types and effect types never overlap, so one table holds the callbacks for both.
         self._checks.setdefault(kind, []).append(check)
 
-    def _on_event(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Emit) -> None:
         for check in self._checks.get(type(effect.event), ()):
             check(node, effect.event)
 
@@ -342,12 +342,12 @@ class Changes:
         self._kernel = kernel
         self._last: dict[str, float] = {}
         checks.watch(Persist, self._persists)
-        checks.watch(Tell, self._on_event)
+        checks.watch(Emit, self._on_event)
 
     def _persists(self, node: Node, effect: Persist) -> None:
         self._last["L1"] = self._kernel.now
 
-    def _on_event(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Emit) -> None:
         for promise in MAKES_TRUE.get(type(effect.event), ()):
             self._last[promise] = self._kernel.now
 

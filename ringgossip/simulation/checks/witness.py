@@ -15,8 +15,8 @@ from ringgossip.protocol.core import (
     Drop,
     Evict,
     Finalise,
+    PersistFlag,
     Published,
-    Remember,
     Reserve,
     VerifyCopy,
 )
@@ -66,7 +66,7 @@ class Witness:
         checks.watch_before(Finalise, self._completes)
         checks.watch_before(Drop, self._removes)
         checks.watch_before(Evict, self._removes)
-        checks.watch_before(Remember, self._remembers)
+        checks.watch_before(PersistFlag, self._remembers)
         checks.watch(Published, self._answered)
         checks.watch(Reserve, self._begins)
         checks.watch(AcceptBody, self._receives)
@@ -236,7 +236,7 @@ class Witness:
             if isinstance(effect, Evict):
                 self.outcome.keepers.evicted(node.name, holding.record)
 
-    def _remembers(self, node: Node, effect: Remember) -> None:
+    def _remembers(self, node: Node, effect: PersistFlag) -> None:
         """For all other guarantees, a copy that goes into the trash is removed."""
         for version, ended_at in flag_rows.trashed(((effect.key, effect.flag, effect.sequence),)).items():
             if ended_at and version in node.disk.holdings:

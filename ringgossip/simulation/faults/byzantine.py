@@ -236,9 +236,9 @@ class Knocking(Fault):
         generator = world.kernel.generator("knocking", self.peer, self.at)
         target = world.nodes[self.peer]
 
-        def knock() -> None:
+        def send_packet() -> None:
             source = _victim(world, target, generator)
             packet = (source.certificate.peer_id, "another", b"\xc1", 0)
             world.network.send(source.index, world.network.addresses[self.peer], packet, 300)
 
-        return _repeat(world, knock, lambda: (0.5 + generator.random()) / self.rate)
+        return _repeat(world, send_packet, lambda: (0.5 + generator.random()) / self.rate)

@@ -11,7 +11,7 @@ from typing import Any
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted, Event, TransferStarted
-from ringgossip.protocol.core import AcceptBody, DiscardBody, Persist, Published, Tell
+from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, Persist, Published
 from ringgossip.simulation.checks.invariants import queries_of, running
 from ringgossip.simulation.checks.periodic import MemberChecks, may_hold, place_of
 from ringgossip.simulation.node import Node
@@ -56,7 +56,7 @@ class Recorder:
         self._received: dict[tuple[int, bytes], int] = {}  # (peer, root) -> bitmap of received chunks
         self.history = History()
         world.checks.watch(Persist, self._persists)
-        world.checks.watch(Tell, self._on_event)
+        world.checks.watch(Emit, self._on_event)
         world.checks.watch(AcceptBody, self._accepted)
         world.checks.watch(DiscardBody, self._arrived)
         world.checks.watch(Published, self._published)
@@ -68,7 +68,7 @@ class Recorder:
         record, now = effect.record, self._world.now
         self.history.records.append(Copy(now, node.index, record.key.text, record.sequence, record.size))
 
-    def _on_event(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Emit) -> None:
         event: Event = effect.event
         self._count(type(event).__name__)
         if isinstance(event, ArtifactCompleted):

@@ -142,7 +142,7 @@ def run_story(
         story = story.hooks.draw(seed)
     faults = plan_of(story, seed) if plan is None else list(plan)
     with reduced_gc():
-        return Runner(story, seed, faults, trace, progress, timeline).tell()
+        return Runner(story, seed, faults, trace, progress, timeline).play()
 
 
 class Progress:
@@ -212,7 +212,7 @@ class Runner:
         self._took: dict[str, float] = {}
         self._left: dict[str, list[str]] = {}
 
-    def tell(self) -> Run:
+    def play(self) -> Run:
         """Run the story, and return its result."""
         broken: PromiseBroken | None = None
         crash: str | None = None

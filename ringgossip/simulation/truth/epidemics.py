@@ -84,7 +84,7 @@ class Sites:
         )
         self._machines[site] = self._active[site] = machine
         self._callers.append(site)
-        machine.tell(self._record, self.cycle * _CYCLE)
+        machine.spread(self._record, self.cycle * _CYCLE)
 
     def step(self) -> None:
         """Run one cycle."""

@@ -15,7 +15,7 @@ from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.folders.sharing.settling import PublishedFile
-from ringgossip.protocol.core import Spent
+from ringgossip.protocol.core import BudgetUsed
 from ringgossip.storage.files.disk import Signature
 
 SCHEMA: Final = """
@@ -242,16 +242,16 @@ def raise_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequen
     put_flag(database, key, flag, max(sequence, 0 if row is None else row[-1]))
 
 
-def put_spent(database: sqlite3.Connection, spent: Spent) -> None:
+def put_spent(database: sqlite3.Connection, spent: BudgetUsed) -> None:
     """Store how much of the byte budgets has been used."""
     numbers = json.dumps([spent.day, spent.today, spent.this_month])
     database.execute("INSERT OR REPLACE INTO meta VALUES('spent', ?)", (numbers,))
 
 
-def spent(database: sqlite3.Connection) -> Spent:
+def spent(database: sqlite3.Connection) -> BudgetUsed:
     """Return how much of the byte budgets has been used."""
     row = database.execute("SELECT value FROM meta WHERE key = 'spent'").fetchone()
-    return Spent() if row is None else Spent(*json.loads(row[0]))
+    return BudgetUsed() if row is None else BudgetUsed(*json.loads(row[0]))
 
 
 def flags(database: sqlite3.Connection) -> tuple[tuple[ArtifactKey, str, int], ...]:

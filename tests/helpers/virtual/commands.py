@@ -27,7 +27,7 @@ from tests.helpers.virtual.virtual_time import real_sleep
 
 
 class _Journal(Journal):
-    def tell(self, text: str, level: str = "info", /, **more: Any) -> None:
+    def log(self, text: str, level: str = "info", /, **more: Any) -> None:
         log.info("%s", text)
 
 

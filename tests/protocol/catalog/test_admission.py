@@ -11,7 +11,7 @@ from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.record import Record
 from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.catalog.admission import Admission, Admitted
-from ringgossip.protocol.core import Effect, LimitHit, NeedCertificate, Notice, Tell, VerifyRecords
+from ringgossip.protocol.core import Effect, Emit, LimitHit, NeedCertificate, Notice, VerifyRecords
 from ringgossip.simulation.signer import Authority
 from tests.helpers.artifacts import CLUSTER, Origin, manifest_of, peer
 
@@ -155,7 +155,7 @@ def test_equivocation_is_reported_and_resolved_deterministically() -> None:
         for record in order:
             for admitted in check(admission, admission.offer((record.packed,), BRINGER).effects):
                 told += admitted.effects
-        assert told == [Tell(OriginEquivocated(one.key.text, 1))]
+        assert told == [Emit(OriginEquivocated(one.key.text, 1))]
         kept.append(catalog.get(one.key))
         # Both records are now known, so neither is verified again.
         assert len(admission.offer((one.packed, two.packed), BRINGER).known) == 2

@@ -31,20 +31,20 @@ def rumors(linked: bool = True, answered: bool = False, **settings: float) -> Ru
 
 
 def test_rumor_is_forwarded_immediately_but_not_to_its_sender() -> None:
-    out = rumors().tell(RECORDS[0], 0.0, but=PEERS[1])
+    out = rumors().spread(RECORDS[0], 0.0, but=PEERS[1])
     assert out == [Send(PEERS[place], News((RECORDS[0].packed,)), LINK) for place in (0, 2, 3)]
 
 
 def test_own_records_that_await_the_next_round_can_be_sent_at_once() -> None:
     machine = rumors()
-    assert machine.tell(RECORDS[0], 0.0) and not machine.tell(RECORDS[1], 0.0)
+    assert machine.spread(RECORDS[0], 0.0) and not machine.spread(RECORDS[1], 0.0)
     assert machine.broadcast_own() == [Send(other, News((RECORDS[1].packed,)), LINK) for other in PEERS]
     assert machine.broadcast_own() == []
 
 
 def test_rumor_is_resent_once_to_new_partners() -> None:
     machine = rumors(fanout=2)
-    assert len(machine.tell(RECORDS[0], 0.0, but=PEERS[3])) == 2
+    assert len(machine.spread(RECORDS[0], 0.0, but=PEERS[3])) == 2
     machine._partners = lambda count: PEERS[-count - 1 :]  # peers 3 to 5; only peer 3 has not heard it
     machine.heard([RECORDS[0].hash[:8]], PEERS[4], LinkId(1))
     assert machine.wake(machine.next_wakeup()) == [Send(PEERS[2], News((RECORDS[0].packed,)), LINK)]
@@ -53,14 +53,14 @@ def test_rumor_is_resent_once_to_new_partners() -> None:
 
 def test_rumor_sent_by_datagram_is_resent() -> None:
     machine = rumors(linked=False)
-    machine.tell(RECORDS[0], 0.0)
+    machine.spread(RECORDS[0], 0.0)
     assert len(machine.wake(machine.next_wakeup())) == 3
 
 
 def test_own_record_goes_to_all_and_later_ones_are_batched() -> None:
     machine = rumors()
-    assert machine.tell(RECORDS[0], 0.0) == [Send(who, News((RECORDS[0].packed,)), LINK) for who in PEERS]
-    assert machine.tell(RECORDS[1], 0.01) == machine.tell(RECORDS[2], 0.02) == []
+    assert machine.spread(RECORDS[0], 0.0) == [Send(who, News((RECORDS[0].packed,)), LINK) for who in PEERS]
+    assert machine.spread(RECORDS[1], 0.01) == machine.spread(RECORDS[2], 0.02) == []
     both = News((RECORDS[1].packed, RECORDS[2].packed))
     assert machine.wake(machine.next_wakeup()) == [Send(who, both, LINK) for who in PEERS]
     assert machine.hot() == 0
@@ -69,18 +69,18 @@ def test_own_record_goes_to_all_and_later_ones_are_batched() -> None:
 def test_rumor_from_its_author_is_forwarded_once_after_a_delay() -> None:
     machine = rumors()
     author = RECORDS[0].signer
-    assert machine.tell(RECORDS[0], 0.0, but=author) == []
+    assert machine.spread(RECORDS[0], 0.0, but=author) == []
     assert len(machine.wake(machine.next_wakeup())) == 3
     assert machine.hot() == 0
     # If the cluster is larger than the author's fanout, every peer forwards immediately.
-    assert len(rumors(wide=5).tell(RECORDS[0], 0.0, but=author)) == 3
+    assert len(rumors(wide=5).spread(RECORDS[0], 0.0, but=author)) == 3
 
 
 def test_rumor_rounds_grow_with_cluster_size() -> None:
     for members, calls in ((64, 6), (65, 9), (1000, 12), (20_000, 15)):
         machine = rumors()
         machine._members = lambda count=members: count  # type: ignore[misc]
-        machine.tell(RECORDS[0], 0.0, but=PEERS[0])
+        machine.spread(RECORDS[0], 0.0, but=PEERS[0])
         rounds = 1
         while machine.next_wakeup() < NEVER:
             machine.wake(machine.next_wakeup())
@@ -90,7 +90,7 @@ def test_rumor_rounds_grow_with_cluster_size() -> None:
 
 def test_rumor_stops_after_enough_known_replies() -> None:
     machine = rumors(answered=True)
-    machine.tell(RECORDS[0], 0.0)
+    machine.spread(RECORDS[0], 0.0)
     assert machine.wake(machine.next_wakeup()) != []
     known = NewsKnown(RECORDS[0].hash[:8] + b"whatever")
     for number in range(4):
@@ -103,7 +103,7 @@ def test_rumor_stops_after_enough_known_replies() -> None:
 
 def test_rumor_without_replies_is_sent_a_bounded_number_of_times() -> None:
     machine, rounds = rumors(answered=True), 0
-    machine.tell(RECORDS[0], 0.0)
+    machine.spread(RECORDS[0], 0.0)
     while machine.next_wakeup() < NEVER:
         now = machine.next_wakeup()
         rounds += bool(machine.wake(now))
@@ -113,9 +113,9 @@ def test_rumor_without_replies_is_sent_a_bounded_number_of_times() -> None:
 
 def test_a_newer_version_ends_the_rumor_of_the_older() -> None:
     machine = rumors()
-    machine.tell(RECORDS[0], 0.0)
+    machine.spread(RECORDS[0], 0.0)
     newer = ORIGIN.record(manifest_of(1, "new"), RECORDS[0].name, sequence=2)
-    machine.tell(newer, 0.1, but=PEERS[4])
+    machine.spread(newer, 0.1, but=PEERS[4])
     machine._partners = lambda count: PEERS[3:]
     (first, *_) = machine.wake(machine.next_wakeup())
     assert isinstance(first, Send)
@@ -124,7 +124,7 @@ def test_a_newer_version_ends_the_rumor_of_the_older() -> None:
 
 def test_rumor_flood_is_bounded() -> None:
     machine = rumors()
-    sent = [effect for record in RECORDS for effect in machine.tell(record, 0.0, but=PEERS[4])]
+    sent = [effect for record in RECORDS for effect in machine.spread(record, 0.0, but=PEERS[4])]
     assert machine.hot() == 256
     assert len(sent) == 64 * 3
 
@@ -132,7 +132,7 @@ def test_rumor_flood_is_bounded() -> None:
 def test_rumors_fit_in_datagrams() -> None:
     machine = rumors(linked=False)
     for record in RECORDS[:40]:
-        machine.tell(record, 0.0)
+        machine.spread(record, 0.0)
     out = machine.wake(machine.next_wakeup())
     assert len(out) > 3
     for effect in out:
@@ -152,13 +152,13 @@ def test_known_reply_uses_the_incoming_lane() -> None:
 def test_hot_rumors_are_sent_on_request() -> None:
     machine = rumors()
     assert machine.give(PEERS[0], 0.0) == []
-    machine.tell(RECORDS[0], 0.0)
+    machine.spread(RECORDS[0], 0.0)
     assert machine.give(PEERS[0], 0.1) == [Send(PEERS[0], News((RECORDS[0].packed,)), LINK)]
 
 
 def test_by_round_counter_resets_when_a_peer_needed_the_rumor() -> None:
     machine = rumors(answered=True, by_round=True, fanout=2, lose_interest=2, burst=0)
-    machine.tell(RECORDS[0], 0.0)
+    machine.spread(RECORDS[0], 0.0)
     known = NewsKnown(RECORDS[0].hash[:8])
     for answers, hot in ((2, 1), (1, 1), (2, 1), (0, 1), (2, 1), (2, 0)):
         machine.wake(machine.next_wakeup())

@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.content.record import EPOCH, Life
 from ringgossip.events import TransferStalled
-from ringgossip.protocol.core import Tell
+from ringgossip.protocol.core import Emit
 from ringgossip.wire.messages import GetChunks, GetPages, Interest, NoChunks
 from tests.helpers.artifacts import manifest_of, peer
 from tests.helpers.puller import Puller
@@ -104,7 +104,7 @@ def test_long_wait_for_the_disk_is_no_stall_of_the_holder():
     puller.wake(100.0)
     puller.catch_up()
     puller.wake(106.0)
-    events = [effect.event for effect in puller.log if isinstance(effect, Tell)]
+    events = [effect.event for effect in puller.log if isinstance(effect, Emit)]
     assert not any(isinstance(event, TransferStalled) for event in events)
 
 

@@ -7,7 +7,7 @@ import pytest
 from ringgossip.config.settings import Budget
 from ringgossip.content.runs import chunks_in_body
 from ringgossip.events import BadChunk
-from ringgossip.protocol.core import AcceptBody, DiscardBody, LinkId, Out, Send, SendChunk, Tell
+from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, LinkId, Out, Send, SendChunk
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import RuleSettings, UploadSettings
 from ringgossip.protocol.upload.serving import Serving
@@ -159,7 +159,7 @@ def test_run_completes_a_download_and_counts_its_duplicates_once(duplicates: tup
 def test_run_beyond_the_end_counts_as_a_bad_chunk() -> None:
     puller, _ = pulling(manifest_of(4), A)
     discard, told, *_ = puller.transfer.bodies.body_arrives(A, puller.asked()[0][1], 2, 3 * CHUNK, 0.0)
-    assert isinstance(discard, DiscardBody) and isinstance(told, Tell) and isinstance(told.event, BadChunk)
+    assert isinstance(discard, DiscardBody) and isinstance(told, Emit) and isinstance(told.event, BadChunk)
     puller.check()
 
 

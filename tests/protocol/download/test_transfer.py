@@ -11,7 +11,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.events import ArtifactRejected, BadChunk, TransferStalled
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import NEVER, Abandon, DiscardBody, Finalise, NeedLink, Tell
+from ringgossip.protocol.core import NEVER, Abandon, DiscardBody, Emit, Finalise, NeedLink
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.simulation import World
 from ringgossip.wire.messages import (
@@ -206,7 +206,7 @@ def test_stall_reason_is_reported_once_all_holders_refuse() -> None:
     puller, record = pulling(FORTY, A)
 
     def stalled() -> list[str]:
-        told = [effect.event for effect in puller.log if isinstance(effect, Tell)]
+        told = [effect.event for effect in puller.log if isinstance(effect, Emit)]
         return [event.reason for event in told if isinstance(event, TransferStalled)]
 
     puller.link(B)
@@ -347,7 +347,7 @@ def test_bad_chunk_is_reported_and_its_sender_deprioritized() -> None:
     puller.see(puller.transfer.bodies.body_arrives(who, request, index, 65536, 0.0))
     before = len(puller.asked())
     out = puller.see(puller.transfer.bodies.chunk_bad(who, request, record.root, index, "another hash", 0.0))
-    assert Tell(BadChunk(who.hex()[:2], record.key.text, index)) in out
+    assert Emit(BadChunk(who.hex()[:2], record.key.text, index)) in out
     puller.check()
     puller.wake(6.0)  # all known complete holders are candidates again
     assert all(other == honest for other, _, _ in puller.asked()[before:])
@@ -571,7 +571,7 @@ def test_full_disk_parks_the_download_with_backoff() -> None:
     puller.refusal = "no space left"
     record = puller.origin.record(FORTY)
     puller.want(record, A)
-    assert puller.log[0] == Tell(TransferStalled(record.key.text, 1, "no space left"))
+    assert puller.log[0] == Emit(TransferStalled(record.key.text, 1, "no space left"))
     tries = []
     for _ in range(5):
         puller.wake(puller.transfer.next_wakeup())
@@ -611,7 +611,7 @@ def test_only_an_insisting_request_bypasses_disk_backoff() -> None:
     puller.refusal = "no space left"
     record = puller.origin.record(FORTY)
     puller.want(record, A)
-    told = Tell(TransferStalled(record.key.text, 1, "no space left"))
+    told = Emit(TransferStalled(record.key.text, 1, "no space left"))
     assert puller.log.count(told) == 1
     due = puller.transfer.next_wakeup()
     # Peers offer it repeatedly. Each retry would emit an event and cost a disk check.
@@ -623,7 +623,7 @@ def test_only_an_insisting_request_bypasses_disk_backoff() -> None:
     assert puller.log.count(told) == 2
     # A newer version may be smaller.
     puller.want(puller.origin.record(manifest_of(1, "newer"), sequence=2), A)
-    assert Tell(TransferStalled(record.key.text, 2, "no space left")) in puller.log
+    assert Emit(TransferStalled(record.key.text, 2, "no space left")) in puller.log
 
 
 def test_write_error_parks_the_download_and_late_bodies_are_discarded() -> None:
@@ -659,7 +659,7 @@ def test_content_invalid_for_its_kind_is_not_downloaded_again() -> None:
     puller.transfer.bodies.body_arrives(A, request, 0, 65536, 0.0)
     puller.transfer.bodies.chunk_stored(A, request, record.root, 0, 65536, 0.0)
     out = puller.transfer.phases.rejected(record, "no SQLite database", True, 0.0)
-    assert Tell(ArtifactRejected(record.key.text, 1, "no SQLite database")) in out
+    assert Emit(ArtifactRejected(record.key.text, 1, "no SQLite database")) in out
     assert puller.transfer.want(record, 1.0) == []
 
 
@@ -716,8 +716,8 @@ def test_holders_that_are_not_linked_are_dialled() -> None:
 def test_stall_is_reported_once() -> None:
     puller, record = pulling(FORTY)
     puller.wake(200.0)
-    stalls = [e for e in puller.log if isinstance(e, Tell) and isinstance(e.event, TransferStalled)]
-    assert stalls == [Tell(TransferStalled(record.key.text, 1, "no holder is reachable"))]
+    stalls = [e for e in puller.log if isinstance(e, Emit) and isinstance(e.event, TransferStalled)]
+    assert stalls == [Emit(TransferStalled(record.key.text, 1, "no holder is reachable"))]
 
 
 STEPS = st.lists(st.integers(0, 2**32 - 1), min_size=20, max_size=120)
@@ -813,7 +813,7 @@ def test_record_with_too_many_chunks_is_refused_before_reserving() -> None:
     bomb = puller.origin.record(FORTY, size=2**40, chunk_size=4096)
     for _ in range(2):
         puller.want(bomb, A)
-    (told,) = [effect.event for effect in puller.log if isinstance(effect, Tell)]
+    (told,) = [effect.event for effect in puller.log if isinstance(effect, Emit)]
     assert isinstance(told, ArtifactRejected)
     assert puller.transfer.progress.waiting() == 0
     puller.want(puller.origin.record(FORTY, "large", size=2**40), A)
@@ -829,7 +829,7 @@ def test_record_with_known_root_and_false_size_is_rejected() -> None:
         puller.want(lie, A)
     assert puller.finished == [true]
     assert puller.transfer.pulls() == []
-    assert len([e for e in puller.log if isinstance(e, Tell) and isinstance(e.event, ArtifactRejected)]) == 2
+    assert len([e for e in puller.log if isinstance(e, Emit) and isinstance(e.event, ArtifactRejected)]) == 2
     assert all(e.keep for e in puller.log if isinstance(e, Abandon)), "the true content stays"
 
 

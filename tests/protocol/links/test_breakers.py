@@ -15,10 +15,10 @@ from ringgossip.protocol.core import (
     BY_DIALLING,
     NEVER,
     Dial,
+    Emit,
     NeedLink,
     RouteFailed,
     RouteWorked,
-    Tell,
 )
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.connections import Dialing
@@ -54,7 +54,7 @@ def test_five_consecutive_failures_open_breaker_for_about_a_minute() -> None:
     assert fail(machine, times=4, now=0.0) == []
     assert machine.held_until(BOB, BY_DIALLING, 0.0) == -NEVER
     (told,) = fail(machine, times=1, now=1.0)
-    assert isinstance(told, Tell) and isinstance(told.event, BreakerOpened)
+    assert isinstance(told, Emit) and isinstance(told.event, BreakerOpened)
     assert told.event.route == BY_DIALLING and told.event.reason == "refused"
     assert 54.0 <= told.event.seconds <= 66.0
     assert machine.held_until(BOB, BY_DIALLING, 2.0) == pytest.approx(1.0 + told.event.seconds)
@@ -88,7 +88,7 @@ def test_success_closes_breaker_and_resets_backoff() -> None:
     machine = breakers()
     fail(machine, times=5, now=0.0)
     fail(machine, times=1, now=100.0)
-    assert machine.worked(BOB, BY_DIALLING) == [Tell(BreakerClosed("01", BY_DIALLING))]
+    assert machine.worked(BOB, BY_DIALLING) == [Emit(BreakerClosed("01", BY_DIALLING))]
     assert machine.held_until(BOB, BY_DIALLING, 100.0) == -NEVER
     fail(machine, times=5, now=200.0)
     assert machine.held_until(BOB, BY_DIALLING, 200.0) <= 266.0

@@ -3,7 +3,7 @@
 from typing import Any
 
 from ringgossip.events import PeerSuspected
-from ringgossip.protocol.core import NEVER, Send, Tell
+from ringgossip.protocol.core import NEVER, Emit, Send
 from ringgossip.protocol.membership.member_table import SUSPECT, read_updates
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.wire.messages import Gossip, Ping
@@ -13,7 +13,7 @@ QUIET = GossipSettings(fanout=0)
 
 
 def told(out: list[Any]) -> list[Any]:
-    return [item.event for item in out if isinstance(item, Tell)]
+    return [item.event for item in out if isinstance(item, Emit)]
 
 
 def accusations_heard_by_bob(buddy: bool) -> int:

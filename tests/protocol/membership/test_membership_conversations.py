@@ -23,13 +23,13 @@ from ringgossip.protocol.core import (
     LINK,
     NEVER,
     Dial,
+    Emit,
     HeartbeatReceived,
     MemberDown,
     MemberUp,
     NeedLink,
     Send,
     Stop,
-    Tell,
 )
 from ringgossip.protocol.membership.gossip import PULSE
 from ringgossip.protocol.membership.member_table import (
@@ -45,17 +45,17 @@ from ringgossip.protocol.membership.push_pull import pages
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.wire.messages import (
     Ack,
-    Cards,
-    CardsWanted,
     Gossip,
+    IndirectAck,
     MembersPage,
     Message,
+    Metadata,
+    MetadataWanted,
     Nack,
     Ping,
     PingRequest,
-    Vouch,
 )
-from tests.helpers.member_network import Lab, MemberNetwork, card_of, certificate, pulse_of, update_of
+from tests.helpers.member_network import Lab, MemberNetwork, certificate, metadata_of, pulse_of, update_of
 
 QUIET = ProtocolSettings(gossip=GossipSettings(fanout=0))
 
@@ -65,7 +65,7 @@ def messages(out: list[Any], kind: type[Message]) -> list[Any]:
 
 
 def told(out: list[Any]) -> list[Any]:
-    return [item.event for item in out if isinstance(item, Tell)]
+    return [item.event for item in out if isinstance(item, Emit)]
 
 
 def first_ping(lab: Lab, until: float = 1.01) -> tuple[float, Send]:
@@ -104,8 +104,8 @@ def test_catalog_root_is_piggybacked_on_pings_and_acks() -> None:
 
 def test_ping_from_unknown_member_is_acked_and_metadata_requested() -> None:
     lab = Lab()
-    out = lab.hear(Ping(3, lab.meta.key, pulse_of(card_of("dave")), b""), card_of("dave"), 0.1)
-    assert messages(out, CardsWanted) == [CardsWanted(b"", card_of("dave").key)]
+    out = lab.hear(Ping(3, lab.meta.key, pulse_of(metadata_of("dave")), b""), metadata_of("dave"), 0.1)
+    assert messages(out, MetadataWanted) == [MetadataWanted(b"", metadata_of("dave").key)]
     assert len(messages(out, Ack)) == 1
 
 
@@ -132,7 +132,7 @@ def test_suspect_is_notified_first() -> None:
     assert read_updates(pings[-1].updates)[0][:4] == (lab.metas["bob"].key, 1000, 0, SUSPECT)
 
 
-@pytest.mark.parametrize("how", ["ack", "vouch"])
+@pytest.mark.parametrize("how", ["ack", "indirect ack"])
 def test_direct_or_indirect_ack_prevents_suspicion(how: str) -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     at, ping = first_ping(lab)
@@ -142,7 +142,7 @@ def test_direct_or_indirect_ack_prevents_suspicion(how: str) -> None:
     if how == "ack":
         lab.hear(Ack(ping.message.number, pulse_of(target), b""), target, at + 0.7)
     else:
-        lab.hear(Vouch(ping.message.number, pulse_of(target)), other, at + 0.7)
+        lab.hear(IndirectAck(ping.message.number, pulse_of(target)), other, at + 0.7)
     lab.run(at + 1.01)
     assert lab.state(target.name) == "alive"
     assert lab.machine.health == 0
@@ -156,7 +156,7 @@ def test_indirect_prober_nacks_at_80_percent_of_the_timeout() -> None:
     nacks = [(at, e) for at, e in lab.run(0.5) if isinstance(e, Send) and isinstance(e.message, Nack)]
     assert nacks == [(pytest.approx(0.41), Send(bob.facts.addresses[0], Nack(77), DATAGRAM))]
     late = lab.hear(Ack(ping.number, pulse_of(carol, 4), b""), carol, 0.6)
-    assert [PULSE.unpack(m.pulse)[1] for m in messages(late, Vouch)] == [4]
+    assert [PULSE.unpack(m.pulse)[1] for m in messages(late, IndirectAck)] == [4]
 
 
 def test_missing_nacks_lower_our_own_health_and_slow_us_down() -> None:
@@ -244,18 +244,18 @@ def test_broken_link_triggers_immediate_probe() -> None:
 
 def test_member_lifecycle_emits_events() -> None:
     lab = Lab("bob")
-    carol = card_of("carol")
+    carol = metadata_of("carol")
     assert lab.meet(carol, 1.0) == [
-        Tell(PeerJoined("carol", "carol.example:7946")),
+        Emit(PeerJoined("carol", "carol.example:7946")),
         MemberUp(carol.peer, 1000),
     ]
     assert told(lab.gossip(update_of(carol, 0, SUSPECT), now=2.0)) == [PeerSuspected("carol")]
     assert told(lab.gossip(update_of(carol, 1, ALIVE), now=2.1)) == [PeerRecovered("carol")]
     out = lab.gossip(update_of(carol, 1, LEFT), now=3.0)
     assert (told(out), MemberDown(carol.peer, left=True) in out) == ([PeerLeft("carol")], True)
-    again = card_of("carol", boot=1001, nonce=b"another.")
+    again = metadata_of("carol", boot=1001, nonce=b"another.")
     out = lab.meet(again, 4.0)
-    assert out == [Tell(PeerRestarted("carol", "carol.example:7946")), MemberUp(carol.peer, 1001)]
+    assert out == [Emit(PeerRestarted("carol", "carol.example:7946")), MemberUp(carol.peer, 1001)]
 
 
 def test_silent_suspect_is_declared_dead_at_the_timeout() -> None:
@@ -264,13 +264,13 @@ def test_silent_suspect_is_declared_dead_at_the_timeout() -> None:
     for accuser in (b"two.", b"tre.", b"for."):
         lab.gossip(update_of(lab.metas["carol"], 0, SUSPECT, accuser), now=0.002)
     history = lab.run(4.2)
-    lost = [(at, e.event) for at, e in history if isinstance(e, Tell) and isinstance(e.event, PeerLost)]
+    lost = [(at, e.event) for at, e in history if isinstance(e, Emit) and isinstance(e.event, PeerLost)]
     assert lost[0] == (pytest.approx(4.001), PeerLost("carol"))
 
 
 def test_members_requested_timeout_delays_its_death() -> None:
     lab = Lab("bob", settings=QUIET)
-    lab.meet(card_of("carol", patience=15.0), 0.0)
+    lab.meet(metadata_of("carol", patience=15.0), 0.0)
     lab.gossip(update_of(lab.metas["carol"], 0, SUSPECT), now=0.001)
     history = lab.run(15.9)
     assert lab.state("carol") == "suspect"
@@ -285,7 +285,7 @@ def test_gossiped_boot_number_triggers_metadata_request() -> None:
     carol = lab.metas["carol"]
     out = lab.gossip(update_of(carol, 0, DEAD, boot=2**63), now=1.0)
     assert lab.state("carol") == "alive"
-    assert messages(out, CardsWanted) == [CardsWanted(carol.key, b"")]
+    assert messages(out, MetadataWanted) == [MetadataWanted(carol.key, b"")]
     assert lab.gossip(update_of(carol, 0, DEAD, boot=999), now=1.1) == []
     assert lab.state("carol") == "alive"
 
@@ -295,15 +295,15 @@ def test_boot_number_in_member_list_is_not_trusted() -> None:
     carol = lab.metas["carol"]
     for boot in (2**63, 999):
         entry = update_of(carol, 5, LEFT, bytes(4), boot=boot)
-        lab.hear(Cards((), (), entry), lab.metas["bob"], 1.0, source=5)
+        lab.hear(Metadata((), (), entry), lab.metas["bob"], 1.0, source=5)
         lab.hear(MembersPage(carol.key, carol.key, entry), lab.metas["bob"], 1.0, source=5)
     assert lab.state("carol") == "alive"
 
 
 def test_metadata_of_an_older_boot_is_ignored() -> None:
     lab = Lab("bob")
-    lab.meet(card_of("carol", boot=2000, nonce=b"new life"), 1.0)
-    assert lab.meet(card_of("carol", boot=1999, version=9), 2.0) == []
+    lab.meet(metadata_of("carol", boot=2000, nonce=b"new life"), 1.0)
+    assert lab.meet(metadata_of("carol", boot=1999, version=9), 2.0) == []
     member = lab.machine.member(lab.metas["carol"].peer)
     assert member is not None and member.boot == 2000
 
@@ -326,9 +326,9 @@ def test_incarnation_overflow_increments_boot_number() -> None:
     member = lab.machine.member(lab.machine.me)
     assert member is not None and (member.state, member.incarnation) == ("alive", 0)
     other = Lab("bob")
-    other.meet(card_of("alice2"), 0.5)
-    bumped = card_of("carol", boot=1001, version=2)
-    other.meet(card_of("carol"), 1.0)
+    other.meet(metadata_of("alice2"), 0.5)
+    bumped = metadata_of("carol", boot=1001, version=2)
+    other.meet(metadata_of("carol"), 1.0)
     assert told(other.meet(bumped, 2.0)) == []
 
 
@@ -412,7 +412,7 @@ def test_tombstones_stay_for_a_day() -> None:
 
 def test_of_two_certificates_with_one_name_the_higher_generation_wins_at_once() -> None:
     lab = Lab("bob")
-    old, new = card_of("carol"), card_of("carol", generation=2)
+    old, new = metadata_of("carol"), metadata_of("carol", generation=2)
     lab.meet(old, 1.0)
     out = lab.meet(new, 2.0, generation=2)
     assert NameTakenOver("carol", 2) in told(out)
@@ -432,7 +432,7 @@ def test_of_two_certificates_with_one_name_the_higher_generation_wins_at_once() 
 
 def test_superseded_node_stops() -> None:
     lab = Lab("bob")
-    out = lab.meet(card_of("alice", generation=2), 1.0, generation=2)
+    out = lab.meet(metadata_of("alice", generation=2), 1.0, generation=2)
     [stop] = [item for item in out if isinstance(item, Stop)]
     assert "generation 2" in stop.reason
     assert lab.machine.next_wakeup() == NEVER
@@ -440,7 +440,7 @@ def test_superseded_node_stops() -> None:
 
 def test_a_clone_that_answers_at_its_address_stops_the_older() -> None:
     lab = Lab("bob")
-    clone = card_of("alice", boot=1005, nonce=b"clone...")
+    clone = metadata_of("alice", boot=1005, nonce=b"clone...")
     where = clone.facts.addresses[0]
     out = lab.hear(Gossip(b"", (clone.packed,), ()), lab.metas["bob"], 1.0)
     [challenge] = messages(out, Ping)
@@ -453,8 +453,8 @@ def test_a_clone_that_answers_at_its_address_stops_the_older() -> None:
 
 def test_a_clone_met_on_a_link_stops_the_older_at_once_and_not_the_newer() -> None:
     lab = Lab("bob")
-    newer = card_of("alice", boot=1005, nonce=b"clone...")
-    older = card_of("alice", boot=995, nonce=b"clone...")
+    newer = metadata_of("alice", boot=1005, nonce=b"clone...")
+    older = metadata_of("alice", boot=995, nonce=b"clone...")
     assert lab.machine.meta_heard(older.packed, lab.machine.me, 1.0) == []
     out = lab.machine.meta_heard(newer.packed, lab.machine.me, 2.0)
     assert any(isinstance(item, Stop) for item in out)
@@ -462,11 +462,11 @@ def test_a_clone_met_on_a_link_stops_the_older_at_once_and_not_the_newer() -> No
 
 def test_earlier_boot_is_superseded_once_and_a_second_conflict_is_a_clone() -> None:
     lab = Lab("bob", settings=QUIET)
-    former = card_of("alice", boot=5000, nonce=b"former..")
+    former = metadata_of("alice", boot=5000, nonce=b"former..")
     lab.hear(Gossip(b"", (former.packed,), ()), lab.metas["bob"], 1.0)
     lab.run(2.1)
     assert lab.meta.boot == 5001
-    clone = card_of("alice", boot=5002, nonce=b"former..")
+    clone = metadata_of("alice", boot=5002, nonce=b"former..")
     out = lab.hear(Gossip(b"", (clone.packed,), ()), lab.metas["bob"], 3.0)
     assert any(isinstance(item, Stop) for item in out)
 
@@ -474,14 +474,14 @@ def test_earlier_boot_is_superseded_once_and_a_second_conflict_is_a_clone() -> N
 def test_established_node_gives_way_to_a_clone_that_insists() -> None:
     lab = Lab("bob")
     for boot, stops in ((1005, False), (1007, True)):
-        clone = card_of("alice", boot=boot, nonce=b"clone...")
+        clone = metadata_of("alice", boot=boot, nonce=b"clone...")
         out = lab.machine.meta_heard(clone.packed, lab.machine.me, 100.0)
         assert any(isinstance(item, Stop) for item in out) == stops
 
 
 def test_forged_clone_is_ignored() -> None:
     lab = Lab("bob")
-    clone = card_of("alice", boot=1005, nonce=b"clone...")
+    clone = metadata_of("alice", boot=1005, nonce=b"clone...")
     forged = bytes(64) + clone.packed[64:]
     assert lab.hear(Gossip(b"", (forged,), ()), lab.metas["bob"], 1.0) == []
     assert lab.machine.meta_heard(forged, lab.machine.me, 1.0) == []
@@ -509,10 +509,10 @@ def test_seeds_are_dialled_and_tried_again_within_a_second() -> None:
         rng=Random(1),
         certificates=lambda peer: None,
     )
-    dial, knock = machine.start(0.0)
+    dial, dial_back = machine.start(0.0)
     assert dial == Dial(seed, None)
-    assert isinstance(knock, Send) and knock.to == seed and knock.lane is DATAGRAM
-    assert isinstance(knock.message, MembersPage)
+    assert isinstance(dial_back, Send) and dial_back.to == seed and dial_back.lane is DATAGRAM
+    assert isinstance(dial_back.message, MembersPage)
     gaps, now = [], 0.1
     for _ in range(12):
         machine.dial_failed(seed, None, now)
@@ -543,13 +543,13 @@ def test_a_seed_that_is_known_or_is_ourselves_is_dialled_no_more() -> None:
 
 
 def test_joiner_sends_its_list_and_receives_missing_members() -> None:
-    seed, joiner = Lab("bob", "carol"), card_of("dave")
+    seed, joiner = Lab("bob", "carol"), metadata_of("dave")
     carol = seed.metas["carol"]
     seed.gossip(update_of(carol, 2, SUSPECT), now=-0.5)
     seed.gossip(update_of(carol, 2, DEAD), now=0.5)
     seed.meet(joiner, 1.0)
     page = MembersPage(bytes(8), b"\xff" * 8, b"")
-    [metas] = messages(seed.hear(page, joiner, 1.1, source=5), Cards)
+    [metas] = messages(seed.hear(page, joiner, 1.1, source=5), Metadata)
     assert len(metas.metas) == len(metas.states) // 25 == 4
     late = Lab()
     late.certificates.update({meta.peer: certificate(meta.name) for meta in seed.metas.values()})
@@ -613,10 +613,10 @@ def test_member_views_are_immutable_and_include_self() -> None:
 def test_member_list_is_bounded() -> None:
     lab = Lab(settings=ProtocolSettings(MembershipSettings(most_members=4)))
     for number in range(6):
-        lab.meet(card_of(f"peer-{number}"), 1.0)
+        lab.meet(metadata_of(f"peer-{number}"), 1.0)
     assert len(lab.machine.members()) == 4
     lab.gossip(update_of(lab.metas["peer-0"], 0, LEFT), now=2.0, sender="peer-1")
-    lab.meet(card_of("peer-9"), 3.0)
+    lab.meet(metadata_of("peer-9"), 3.0)
     assert lab.machine.peer_named("peer-9") is not None
 
 
@@ -643,7 +643,7 @@ def test_list_reply_by_datagram_is_truncated_during_mass_join() -> None:
         lab, page = Lab("bob", *names), pages(Lab("bob").machine._member_table, False)[0]
         out = lab.hear(page, lab.metas["bob"], 0.1)
         said = [effect.message for effect in out if isinstance(effect, Send)]
-        return sum(len(message.metas) for message in said if isinstance(message, Cards))
+        return sum(len(message.metas) for message in said if isinstance(message, Metadata))
 
     assert answered(*(f"n{number}" for number in range(5))) == 5
     assert answered(*(f"n{number}" for number in range(30))) == 8

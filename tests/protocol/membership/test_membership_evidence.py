@@ -16,9 +16,9 @@ from ringgossip.protocol.membership.member_table import (
     read_updates,
 )
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
-from tests.helpers.member_network import Lab, card_of, update_of
+from tests.helpers.member_network import Lab, metadata_of, update_of
 
-CARD = card_of("carol")
+CARD = metadata_of("carol")
 # By default, a reported death of a live member only causes suspicion. Turn that off to test the table itself.
 BELIEVING = ProtocolSettings(MembershipSettings(doubt_deaths=False))
 
@@ -100,7 +100,7 @@ def test_view_is_independent_of_metadata_order(said: list[tuple[str, int, int]])
     def view(order: list[tuple[str, int, int]]) -> object:
         lab = Lab("bob")
         for at, (name, boot, version) in enumerate(order):
-            lab.meet(card_of(name, boot=boot, version=version), 0.001 * at)
+            lab.meet(metadata_of(name, boot=boot, version=version), 0.001 * at)
         return lab.machine.state_digest, lab.machine.members()
 
     assert view(said) == view(said[::-1])

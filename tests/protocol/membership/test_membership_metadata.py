@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.events import PeerProtocolError
 from ringgossip.identity import Address
-from ringgossip.protocol.core import NeedCertificate, Tell
+from ringgossip.protocol.core import Emit, NeedCertificate
 from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_meta, read_meta
 from ringgossip.wire.messages import Gossip
 from tests.helpers.facts import Saying
-from tests.helpers.member_network import CLUSTER, FreeSigner, Lab, card_of, certificate
+from tests.helpers.member_network import CLUSTER, FreeSigner, Lab, certificate, metadata_of
 
 SIGNER = FreeSigner(certificate("carol"))
 FACTS = MemberFacts(
@@ -96,11 +96,11 @@ def test_requested_timeout_is_capped_at_a_minute() -> None:
 
 def test_forged_metadata_is_ignored_and_reported_once() -> None:
     lab = Lab("bob", "carol")
-    carol = card_of("carol", version=2)
+    carol = metadata_of("carol", version=2)
     forged = carol.packed[:64] + carol.packed[64:].replace(b"selfplay", b"training")
     message = Gossip(b"", (forged,), ())
     [told] = lab.hear(message, lab.metas["bob"], 1.0)
-    assert told == Tell(PeerProtocolError("bob", Saying("'carol' ... not signed")))
+    assert told == Emit(PeerProtocolError("bob", Saying("'carol' ... not signed")))
     assert lab.hear(message, lab.metas["bob"], 2.0) == []
     member = lab.machine.member(carol.peer)
     assert member is not None and member.facts.role == "selfplay"
@@ -108,7 +108,7 @@ def test_forged_metadata_is_ignored_and_reported_once() -> None:
 
 def test_metadata_waits_for_its_certificate() -> None:
     lab = Lab("bob")
-    dave = card_of("dave")
+    dave = metadata_of("dave")
     assert lab.hear(Gossip(b"", (dave.packed,), ()), lab.metas["bob"], 1.0) == [
         NeedCertificate(dave.peer, lab.metas["bob"].peer)
     ]
@@ -119,13 +119,13 @@ def test_metadata_waits_for_its_certificate() -> None:
 
 def test_certificate_may_accompany_new_members_metadata() -> None:
     lab = Lab("bob")
-    dave = card_of("dave")
+    dave = metadata_of("dave")
     lab.hear(Gossip(b"", (dave.packed,), (certificate("dave").der,)), lab.metas["bob"], 1.0)
     assert lab.machine.member(dave.peer) is not None
 
 
 def test_a_certificate_of_another_authority_is_refused() -> None:
     lab = Lab("bob")
-    out = lab.hear(Gossip(b"", (card_of("dave").packed,), (b"forged dave 1",)), lab.metas["bob"], 1.0)
-    assert any(isinstance(item, Tell) and isinstance(item.event, PeerProtocolError) for item in out)
-    assert lab.machine.member(card_of("dave").peer) is None
+    out = lab.hear(Gossip(b"", (metadata_of("dave").packed,), (b"forged dave 1",)), lab.metas["bob"], 1.0)
+    assert any(isinstance(item, Emit) and isinstance(item.event, PeerProtocolError) for item in out)
+    assert lab.machine.member(metadata_of("dave").peer) is None

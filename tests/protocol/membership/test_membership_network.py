@@ -425,10 +425,10 @@ def test_views_converge_once_faults_stop(seed: int, faults: list[tuple[str, int]
             net._perform(node, node.machine.change_facts(facts, net.now))
     net.heal()
     net.loss, net.udp_blocked, net.delay = 0.0, set(), (0.0005, 0.002)
-    net.run_until(lambda: net.agreed() and _same_cards(net), 60.0, step=0.1)
+    net.run_until(lambda: net.agreed() and _same_metadata(net), 60.0, step=0.1)
     net.run(net.now + 20.0)
-    assert net.agreed() and _same_cards(net)
+    assert net.agreed() and _same_metadata(net)
 
 
-def _same_cards(net: MemberNetwork) -> bool:
+def _same_metadata(net: MemberNetwork) -> bool:
     return len({node.machine.state_digest for node in net.running()}) <= 1

@@ -19,13 +19,13 @@ from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import MAX_PLAINTEXT_BYTES
-from tests.helpers.member_network import card_of
+from tests.helpers.member_network import metadata_of
 
 
 def table_of(size: int) -> MemberTable:
-    member_table = MemberTable(card_of("me"), 5000)
+    member_table = MemberTable(metadata_of("me"), 5000)
     for number in range(size):
-        member_table.put(standing_of(card_of(f"peer-{number}"), 0, ALIVE), 0.0)
+        member_table.put(standing_of(metadata_of(f"peer-{number}"), 0, ALIVE), 0.0)
     return member_table
 
 
@@ -102,7 +102,7 @@ def test_each_member_is_probed_once_per_round_including_newcomers() -> None:
     before = set(member_table.others())
     [member_table.next_target(rng) for _ in range(5)]
     for number in range(30):
-        member_table.put(standing_of(card_of(f"new-{number}"), 0, ALIVE), 1.0)
+        member_table.put(standing_of(metadata_of(f"new-{number}"), 0, ALIVE), 1.0)
     rest = [member_table.next_target(rng) for _ in range(45)]
     assert len(set(rest)) == 45
     new = [place for place, key in enumerate(rest) if key not in before]
@@ -110,7 +110,7 @@ def test_each_member_is_probed_once_per_round_including_newcomers() -> None:
 
 
 def test_bulk_fill_equals_adding_members_one_by_one() -> None:
-    metas = tuple(card_of(name) for name in ("me", "ann", "bob"))
+    metas = tuple(metadata_of(name) for name in ("me", "ann", "bob"))
     filled, met = MemberTable(metas[0], 5000), MemberTable(metas[0], 5000)
     filled.fill(metas)
     for meta in metas:
@@ -123,9 +123,9 @@ def test_bulk_fill_equals_adding_members_one_by_one() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from([ALIVE, SUSPECT, DEAD])), max_size=40))
 def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) -> None:
-    rng, member_table = Random(1), MemberTable(card_of("me"), 5000)
+    rng, member_table = Random(1), MemberTable(metadata_of("me"), 5000)
     for at, (number, state) in enumerate(changes):
-        member_table.put(standing_of(card_of(f"peer-{number}"), at, state), float(at))
+        member_table.put(standing_of(metadata_of(f"peer-{number}"), at, state), float(at))
         member_table.next_target(rng)
         live = [key for key, standing in member_table.by_key.items() if standing.state < DEAD]
         assert sorted(member_table.others()) == sorted(set(live) - {member_table.me})
@@ -141,7 +141,7 @@ def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) 
 def test_sample_is_distinct_and_excludes_self(size: int) -> None:
     rng, member_table = Random(2), table_of(size)
     for _ in range(50):
-        but = card_of("peer-1").key
+        but = metadata_of("peer-1").key
         found = member_table.sample(rng, 3, but=but)
         assert len(found) == len(set(found)) == min(3, size - (size > 1))
         assert member_table.me not in found and but not in found
@@ -161,24 +161,24 @@ def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
 def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: int) -> None:
     mine, yours = table_of(common), table_of(common)
     for number in range(ours):
-        mine.put(standing_of(card_of(f"mine-{number}"), 0, ALIVE), 0.0)
+        mine.put(standing_of(metadata_of(f"mine-{number}"), 0, ALIVE), 0.0)
     for number in range(theirs):
-        yours.put(standing_of(card_of(f"yours-{number}"), 0, ALIVE), 0.0)
+        yours.put(standing_of(metadata_of(f"yours-{number}"), 0, ALIVE), 0.0)
     better, strangers = [], []
     for page in pages(yours, False):
         found = compare(page, mine)
         better += [standing.meta.name for standing, _, _ in found.better]
         strangers += found.strangers
     assert sorted(better) == sorted(f"mine-{number}" for number in range(ours))
-    assert sorted(strangers) == sorted(card_of(f"yours-{number}").key for number in range(theirs))
+    assert sorted(strangers) == sorted(metadata_of(f"yours-{number}").key for number in range(theirs))
 
 
 def test_metadata_and_certificates_are_packed_into_datagrams_with_states() -> None:
     found = [
-        (standing_of(card_of(f"peer-{n}"), 0, DEAD), card_of(f"peer-{n}").packed, b"c" * 270)
+        (standing_of(metadata_of(f"peer-{n}"), 0, DEAD), metadata_of(f"peer-{n}").packed, b"c" * 270)
         for n in range(9)
     ]
-    found.append((standing_of(card_of("big"), 0, ALIVE), b"b" * 1100, b"c" * 1000))
+    found.append((standing_of(metadata_of("big"), 0, ALIVE), b"b" * 1100, b"c" * 1000))
     messages = list(pack_metas(found, DATAGRAM_ROOM))
     assert all(len(encode(message)) <= MAX_DATAGRAM_PLAINTEXT for message in messages)
     assert sum(len(message.metas) for message in messages) == 10
@@ -187,7 +187,7 @@ def test_metadata_and_certificates_are_packed_into_datagrams_with_states() -> No
 
 
 def test_oversized_metadata_is_sent_in_its_own_message() -> None:
-    big, small = standing_of(card_of("big"), 0, ALIVE), standing_of(card_of("small"), 0, ALIVE)
+    big, small = standing_of(metadata_of("big"), 0, ALIVE), standing_of(metadata_of("small"), 0, ALIVE)
     messages = list(pack_metas([(big, b"b" * 1200, b""), (small, b"s" * 100, b"")], DATAGRAM_ROOM))
     assert [message.metas for message in messages] == [(b"b" * 1200,), (b"s" * 100,)]
     assert all(len(encode(message)) <= MAX_PLAINTEXT_BYTES for message in messages)
@@ -195,9 +195,9 @@ def test_oversized_metadata_is_sent_in_its_own_message() -> None:
 
 def test_oversized_metadata_is_still_gossiped() -> None:
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
-    meta = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
+    meta = metadata_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
     assert MAX_DATAGRAM_PLAINTEXT < len(meta.packed) <= MAX_META_BYTES
-    broadcaster = Broadcaster(member_table=table_of(3), me=standing_of(card_of("me"), 0, ALIVE), factor=3)
+    broadcaster = Broadcaster(member_table=table_of(3), me=standing_of(metadata_of("me"), 0, ALIVE), factor=3)
     broadcaster.introduce(meta, b"c" * 250)
     told = broadcaster.gossip()
     assert told is not None and told.metas == (meta.packed,)

@@ -5,10 +5,10 @@ from typing import Any
 from ringgossip.protocol.membership.member_table import ALIVE, standing_of
 from ringgossip.protocol.membership.node_metadata import JOINED
 from ringgossip.protocol.membership.routes import Routes
-from tests.helpers.member_network import card_of, pulse_of
+from tests.helpers.member_network import metadata_of, pulse_of
 
-NEW = card_of("new")
-SPOT = card_of("spot", abilities=frozenset({JOINED}))
+NEW = metadata_of("new")
+SPOT = metadata_of("spot", abilities=frozenset({JOINED}))
 
 
 def test_no_datagrams_to_or_from_token_nodes() -> None:

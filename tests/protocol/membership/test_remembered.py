@@ -5,7 +5,7 @@ from random import Random
 
 from ringgossip.events import GossipKeysRefused
 from ringgossip.identity import Address
-from ringgossip.protocol.core import Dial, Tell
+from ringgossip.protocol.core import Dial, Emit
 from ringgossip.protocol.membership import remembered
 from ringgossip.protocol.membership.seeds import Seeds
 from ringgossip.protocol.settings import MembershipSettings
@@ -101,7 +101,7 @@ def test_another_cluster_at_a_remembered_address_is_no_fault() -> None:
     now = world.kernel.now
     assert core.keys_refused(member, member, "it belongs to another cluster", now) == []
     [told] = core.keys_refused(seed, seed, "it belongs to another cluster", now)
-    assert isinstance(told, Tell) and isinstance(told.event, GossipKeysRefused)
+    assert isinstance(told, Emit) and isinstance(told.event, GossipKeysRefused)
 
 
 def test_each_source_replaces_only_its_own_seeds() -> None:

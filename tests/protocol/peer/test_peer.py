@@ -23,13 +23,13 @@ from ringgossip.protocol.core import (
     NOTICES,
     Draft,
     Effect,
+    Emit,
     LinkId,
     Persist,
     Published,
     Reserve,
     Send,
     SendChunk,
-    Tell,
     VerifyRecords,
 )
 from ringgossip.protocol.peer import PeerCore, dispatch
@@ -186,8 +186,8 @@ def test_malformed_record_is_reported_and_rest_of_message_processed() -> None:
     world = together(2)
     good = signed_by(world, 0, manifest_of(1), "good")
     out = hear(world, 1, Records((b"\xc1", good.packed)))
-    assert [type(effect).__name__ for effect in out] == ["VerifyRecords", "Tell"]
-    assert isinstance(out[1], Tell)
+    assert [type(effect).__name__ for effect in out] == ["VerifyRecords", "Emit"]
+    assert isinstance(out[1], Emit)
     assert isinstance(out[1].event, PeerProtocolError)
     assert hear(world, 1, Records((b"\xc1",))) == [], "told once, counted always"
     assert core(world, 1).counters["protocol_errors"] == 2
@@ -261,7 +261,7 @@ def test_varying_refusal_codes_do_not_flood_the_log() -> None:
     out: list[Effect] = []
     for number in range(9):
         out += hear(world, 1, OfferAnswered(entry_of(record), f"word {number}"))
-    assert len([e for e in out if isinstance(e, Tell) and isinstance(e.event, PushRefused)]) == 1
+    assert len([e for e in out if isinstance(e, Emit) and isinstance(e.event, PushRefused)]) == 1
 
 
 def test_damaged_publication_is_withdrawn_reported_and_refetched() -> None:
@@ -270,7 +270,7 @@ def test_damaged_publication_is_withdrawn_reported_and_refetched() -> None:
     record = core(world, 0).machines.catalog.get(key)
     assert record is not None
     out = core(world, 0).copy_lost(record, "the file was changed", world.nodes[0].clock())
-    assert Tell(PublicationWithdrawn(key.text, 1, "the file was changed")) in out
+    assert Emit(PublicationWithdrawn(key.text, 1, "the file was changed")) in out
     assert Reserve(record) in out
     assert core(world, 0).copy_lost(record, "again", world.nodes[0].clock()) == []
 
@@ -292,7 +292,7 @@ def test_refusals_from_many_ports_of_one_host_are_reported_once():
     told = []
     for port in (50_001, 50_002, 50_003):
         told += core.outsider_refused(f"127.0.0.9:{port}", "its certificate has expired", 100.0)
-    assert [effect.event for effect in told if isinstance(effect, Tell)] == [
+    assert [effect.event for effect in told if isinstance(effect, Emit)] == [
         StrangerRefused("127.0.0.9:50001", "its certificate has expired")
     ]
 

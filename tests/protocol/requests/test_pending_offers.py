@@ -2,7 +2,7 @@
 
 from pytest import MonkeyPatch
 
-from ringgossip.protocol.core import Remember
+from ringgossip.protocol.core import PersistFlag
 from ringgossip.protocol.requests.offers import PendingOffers
 from tests.helpers.artifacts import Origin, manifest_of
 
@@ -16,10 +16,10 @@ def test_full_table_evicts_offers_of_the_long_absent_node(monkeypatch: MonkeyPat
     out = pending_offers.keep(records[2], "here", 2)
     assert pending_offers.of("here") == [(records[2].key, 1, 2)]
     assert pending_offers.of("gone") == [(records[1].key, 1, 2)]
-    assert Remember(records[0].key, "for gone", 0) in out
+    assert PersistFlag(records[0].key, "for gone", 0) in out
     assert len(pending_offers) == 2
     assert [
         effect.sequence
         for effect in pending_offers.keep(records[2], "here", 4)
-        if isinstance(effect, Remember)
+        if isinstance(effect, PersistFlag)
     ] == [12]

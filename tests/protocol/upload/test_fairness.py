@@ -8,7 +8,7 @@ from ringgossip.config.settings import PRIORITIES, Budget
 from ringgossip.content.record import Record
 from ringgossip.events import BudgetSpent
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import LINK, LinkId, PersistSpent, Send, SendChunk, Spent, Tell
+from ringgossip.protocol.core import LINK, BudgetUsed, Emit, LinkId, PersistSpent, Send, SendChunk
 from ringgossip.protocol.policy.download_order import share_of
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
@@ -136,9 +136,9 @@ def test_spent_budget_serves_only_critical_requests_until_next_day() -> None:
         out += machine.wake(1.0 + index)
         out += machine.chunk_sent(A, 1, index, CHUNK, 1.5 + index)
     assert len([effect for effect in out if isinstance(effect, SendChunk)]) == 3
-    assert Tell(BudgetSpent("day", 3 * CHUNK)) in out
+    assert Emit(BudgetSpent("day", 3 * CHUNK)) in out
     assert Send(A, Busy(1, 30.0, SPENT), LINK) in out
-    assert PersistSpent(Spent(100, 3 * CHUNK, 3 * CHUNK)) in out
+    assert PersistSpent(BudgetUsed(100, 3 * CHUNK, 3 * CHUNK)) in out
     refused = machine.receive(GetChunks(2, GAMES.root, (5,)), A, LinkId(1), 5.0)
     assert refused == [Send(A, Busy(2, 30.0, SPENT), LINK)]
     machine.chunk_sent(A, 1, 2, CHUNK, 5.0)
@@ -151,9 +151,9 @@ def test_spent_budget_serves_only_critical_requests_until_next_day() -> None:
 
 
 def test_spent_budget_survives_restart() -> None:
-    machine = serving(budget=Budget(send_bytes_per_month=CHUNK), spent=Spent(100, 0, CHUNK))
+    machine = serving(budget=Budget(send_bytes_per_month=CHUNK), spent=BudgetUsed(100, 0, CHUNK))
     machine.link_opened(A, 0.0)
     refused = machine.receive(GetChunks(1, GAMES.root, (0,)), A, LinkId(1), 0.0)
-    assert refused == [Send(A, Busy(1, 30.0, MONTH), LINK), Tell(BudgetSpent("month", CHUNK))]
+    assert refused == [Send(A, Busy(1, 30.0, MONTH), LINK), Emit(BudgetSpent("month", CHUNK))]
     refused = machine.receive(GetChunks(2, GAMES.root, (0,)), A, LinkId(1), 0.0)
     assert refused == [Send(A, Busy(2, 30.0, MONTH), LINK)], "it is told once"

@@ -16,7 +16,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import Draw, Out
+from ringgossip.protocol.core import Out, RandomSource
 from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import selects
@@ -48,7 +48,7 @@ class Offering:
         placement: Placement,
         wants: Wants,
         copy_counts: CopyCounts,
-        rng: Draw,
+        rng: RandomSource,
     ) -> None:
         self._me = membership.me
         self._catalog = rules.catalog

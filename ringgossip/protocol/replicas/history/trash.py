@@ -40,7 +40,7 @@ from ringgossip.identity.certificate import allows_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Evict, Out, Restored, Tell
+from ringgossip.protocol.core import NEVER, Emit, Evict, Out, Restored
 from ringgossip.protocol.replicas.history.trash_limits import TrashLimits
 from ringgossip.protocol.replicas.history.trash_order import (
     EndedSave,
@@ -335,7 +335,7 @@ class Trash:
                 self._barred[record] = None
             else:
                 out.append(Evict(record))
-                out.append(Tell(ArtifactEvicted(record.key.text, record.sequence, reason, ())))
+                out.append(Emit(ArtifactEvicted(record.key.text, record.sequence, reason, ())))
                 out += self.forget(record)
         return out
 

@@ -38,7 +38,7 @@ from ringgossip.events import ArtifactSetAside
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, Tell
+from ringgossip.protocol.core import NEVER, Cause, Emit, Out, RemoveCopy
 from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.protocol.replicas.removal.guard import Guard
 from ringgossip.protocol.replicas.removal.keep_rules import KeepRules
@@ -136,7 +136,7 @@ class UndoCopies:
         self.schedule_check(now)
         return [
             flag_rows.store_set_aside(record.key, end.sequence),
-            Tell(ArtifactSetAside(record.key.text, record.sequence)),
+            Emit(ArtifactSetAside(record.key.text, record.sequence)),
         ]
 
     def _qualifies_as_undo_copy(self, record: Record, end: Record) -> bool:

@@ -30,7 +30,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.catalog.rollback import source_of
-from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, LimitHit, LinkId, Out, RandomSource, Send
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message
 
@@ -70,7 +70,7 @@ def fingerprint(entry: bytes) -> int:
     return int.from_bytes(hash_bytes(entry)[:DIGEST_BYTES], "big")
 
 
-def jittered(interval: float, rng: Draw) -> float:
+def jittered(interval: float, rng: RandomSource) -> float:
     """Return `interval`, randomly made up to a quarter shorter or longer."""
     return interval * (0.75 + 0.5 * rng.random())
 
@@ -109,7 +109,7 @@ class ReplicaMap:
     def __init__(
         self,
         inventory: Inventory,
-        rng: Draw,
+        rng: RandomSource,
         interval: float = 30.0,
         *,
         is_ahead: Callable[[Record], bool] = lambda record: False,

@@ -3,7 +3,7 @@
 Eight nodes mount one NFS volume and all want a model. They form a *storage group*, and call each other
 *mates*. Only one of them downloads the model. Each of the others does a *lookup*:
 
-1. It requests the file's location from that mate (`PlaceWanted`). The request names the version by its
+1. It requests the file's location from that mate (`SharedPathWanted`). The request names the version by its
    72-byte *entry*: key hash, sequence and content hash. The reply arrives in `on_location_received`.
 2. The driver, which does this node's I/O, checks that the file is readable here and matches the record chunk
    for chunk (promise S1). The result arrives in `on_location_checked`.
@@ -28,16 +28,16 @@ from ringgossip.protocol.core import (
     LINK,
     NEVER,
     CheckLocation,
+    Emit,
     Out,
     ReadableHere,
     Send,
-    Tell,
     UnreadableHere,
     WantChanged,
 )
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
-from ringgossip.wire.messages import PlaceWanted
+from ringgossip.wire.messages import SharedPathWanted
 
 _SCAN_DELAY = 2.0  # seconds until the scan that follows our start, or a change of members
 _MAX_IN_FLIGHT = 16  # location requests and file checks in flight
@@ -260,7 +260,7 @@ class SharedStorage:
             mate = self.group_holder(record)
             if mate is not None and self._may_show(record):
                 self._lookups[key] = _Lookup(record, mate, location="", until=now + _REPLY_TIMEOUT)
-                out.append(Send(mate, PlaceWanted(entry_of(record)), LINK))
+                out.append(Send(mate, SharedPathWanted(entry_of(record)), LINK))
         return out
 
     def on_location_received(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
@@ -308,7 +308,7 @@ class SharedStorage:
             return []  # A periodic check found no change.
         mate_name = self._membership.name_of(lookup.mate)
         event = ArtifactShown(key.text, record.sequence, record.size, path, mate_name)
-        return [Tell(event), ReadableHere(record)]
+        return [Emit(event), ReadableHere(record)]
 
     def _on_lookup_failed(self, lookup: _Lookup, reason: str, now: float) -> Out:
         """Handle a failed lookup: stop showing the version, report it, and start the next lookups.

@@ -27,7 +27,7 @@ from ringgossip.events import DrainCompleted
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, DrainAnswered, Out, Tell
+from ringgossip.protocol.core import NEVER, DrainAnswered, Emit, Out
 from ringgossip.protocol.policy.weights import quality_of
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import (
@@ -336,7 +336,7 @@ class Drain:
         out += [DrainAnswered(ticket, report) for ticket in run.deadlines]
         if not run.is_brief:
             lacking_copies = tuple(short.artifact for short in report.below)
-            out.append(Tell(DrainCompleted(report.copied, lacking_copies)))
+            out.append(Emit(DrainCompleted(report.copied, lacking_copies)))
         return out
 
     def next_wakeup(self) -> float:

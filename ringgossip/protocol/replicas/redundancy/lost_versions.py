@@ -28,7 +28,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Out, SurvivorChanged, Tell, WantChanged
+from ringgossip.protocol.core import NEVER, Emit, Out, SurvivorChanged, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
@@ -332,7 +332,7 @@ class LostVersions:
         # If the bucket has a version (its `sequence` is not 0), the artifact is only out of reach for now.
         if is_newly_lost and not self._placement.bucket.sequence(key):
             self._once_available.remove(key.hash)
-            out.append(Tell(ArtifactLost(key.text, newest.sequence)))
+            out.append(Emit(ArtifactLost(key.text, newest.sequence)))
         return out + self._transfer.unwant(key, now)
 
     def _fall_back(self, newest: Record, before: Record | None, fallback: Record, now: float) -> Out:
@@ -342,7 +342,7 @@ class LostVersions:
         # An author whose release we refuse as too old is still running, and can return after an upgrade.
         may_report = key.hash in self._once_available and not self._membership.is_running_refused(key.origin)
         if may_report and before is not None and before.sequence > fallback.sequence:
-            out.append(Tell(VersionLost(key.text, before.sequence, fallback.sequence)))
+            out.append(Emit(VersionLost(key.text, before.sequence, fallback.sequence)))
         self._once_available.add(key.hash)
         downloading = self._transfer.wanted(key)
         if downloading is not None and downloading.sequence > fallback.sequence:

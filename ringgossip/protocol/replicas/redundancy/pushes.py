@@ -14,7 +14,7 @@ from ringgossip.events import (
     DataSyncFailed,
     DataSyncStarted,
 )
-from ringgossip.protocol.core import NEVER, Out, Tell
+from ringgossip.protocol.core import NEVER, Emit, Out
 from ringgossip.protocol.requests.answers import config_key
 
 _MAX_PUSHES = 10_000
@@ -61,7 +61,7 @@ class Pushes:
         missing = dict.fromkeys(targets)
         push = _Push(record, plan, tuple(targets), missing, began=now, fails_at=now + self._timeout)
         self._pushes[record.key.hash] = push
-        return [Tell(DataSyncStarted(*push.common_event_fields(self._node)))]
+        return [Emit(DataSyncStarted(*push.common_event_fields(self._node)))]
 
     def cancel(self, record: Record) -> None:
         """Stop tracking the push of a version, if there is one, as when a newer version replaces it."""
@@ -78,7 +78,7 @@ class Pushes:
         if push.missing:
             return []
         del self._pushes[key_hash]
-        return [Tell(self._completion_event(push, now))]
+        return [Emit(self._completion_event(push, now))]
 
     def _completion_event(self, push: _Push, now: float) -> DataSyncCompleted:
         copies = len(push.targets)
@@ -112,7 +112,7 @@ class Pushes:
                 push.fails_at = now + self._timeout
                 self._pushes[key_hash] = push  # It is now the last to time out.
             else:
-                out.append(Tell(self._failure_event(push, now)))
+                out.append(Emit(self._failure_event(push, now)))
         return out
 
     def next_wakeup(self) -> float:

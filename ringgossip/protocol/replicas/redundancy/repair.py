@@ -37,7 +37,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.problems import USUAL_IN_A_SMALL_CLUSTER, Problem, problem
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, Out, Tell
+from ringgossip.protocol.core import NEVER, Emit, Out
 from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
 from ringgossip.protocol.requests.answers import Short
 from ringgossip.strategies import Plan
@@ -425,7 +425,7 @@ class Repair:
                 continue
             ages = [now - item.overdue_since for item in self._items_to_repair(kind, possible)]
             if ages and max(ages) >= timeout:
-                out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
+                out.append(Emit(CopiesMissing(kind, len(ages), max(ages))))
                 self._alarmed[kind] = possible
         return out
 
@@ -553,7 +553,7 @@ class Repair:
         if any(self._items_to_repair(kind, self._alarmed[kind])):
             return []
         del self._alarmed[kind]
-        return [Tell(CopiesComplete(kind))]
+        return [Emit(CopiesComplete(kind))]
 
     def long_without_other_copy(self, now: float) -> list[tuple[Record, float]]:
         """Return our own artifacts that have long had no other copy although a member could hold one.

@@ -14,7 +14,7 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.holdings.shared_storage import Shown
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from ringgossip.wire.messages import PlaceWanted
+from ringgossip.wire.messages import SharedPathWanted
 from tests.helpers.cores import KB, core, give_input, holders, sync, told, world_of
 from tests.helpers.facts import says
 
@@ -226,7 +226,7 @@ def test_file_locations_are_sent_only_within_the_group() -> None:
     publish(world, by=1)
     record = core(world, 1).machines.catalog.get(KEY._replace(origin="n1"))
     assert record is not None
-    node, question = world.nodes[1], PlaceWanted(entry_of(record))
+    node, question = world.nodes[1], SharedPathWanted(entry_of(record))
     for index, told_where in ((2, record), (3, None)):
         requester = world.nodes[index].certificate.peer_id
         link = node.link_to(requester)
