@@ -25,8 +25,8 @@ from _cluster import cluster, random_file, resident_bytes, scratch
 from _report import table
 
 from ringgossip.config import load_config
-from ringgossip.content.archive import End, entry_for
-from ringgossip.content.record import Life, Record, make_record
+from ringgossip.content.archive import ArchiveReason, entry_for
+from ringgossip.content.record import Record, VersionAttributes, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
 from ringgossip.protocol.flag_rows import store_expiry_horizon
@@ -37,12 +37,12 @@ WORKERS = 40
 
 
 def records_of(author: Credentials, count: int, signed: bool) -> Iterator[Record]:
-    life = Life(published_at=1000 * int(time.time() - 2 * DAY), lifetime=DAY)
+    attrs = VersionAttributes(published_at=1000 * int(time.time() - 2 * DAY), lifetime=DAY)
     for number in range(count):
         yield make_record(
             kind="npz", origin=author.name, name=f"{author.name}/batch-{number:07}.npz", sequence=2, stamp=1,
             store=bytes(8), size=10**7, chunk_size=65536, root=os.urandom(32), withdrawn=number % 4 == 0,
-            metadata={"board_type": "hex8", "num_players": 2, "samples": number}, life=life,
+            metadata={"board_type": "hex8", "num_players": 2, "samples": number}, attrs=attrs,
             signer=author.certificate.peer_id, cluster=author.cluster,
             sign=author.sign if signed else lambda _: os.urandom(64),
         )  # fmt: skip
@@ -60,7 +60,10 @@ def write_records(folder: Path, count: int, signed: bool) -> None:
             records = list(records_of(author, count // WORKERS, signed))
             rows = ((one.hash, *one.key, one.sequence, one.store, one.packed) for one in records)
             database.executemany("INSERT INTO records VALUES(?, ?, ?, ?, ?, ?, ?)", rows)
-            entries = (entry_for(one, "npz", End.WITHDRAWN if one.withdrawn else End.AGED) for one in records)
+            entries = (
+                entry_for(one, "npz", ArchiveReason.WITHDRAWN if one.withdrawn else ArchiveReason.AGED)
+                for one in records
+            )
             database.executemany("INSERT INTO archive VALUES(?, ?, ?)", entries)
 
 

@@ -238,7 +238,7 @@ class Index:
         stored = Stored(
             record.key.hash, record.sequence, record.root, form, parent, 0.0, layout.suffix_of(record)
         )
-        if record.life.offloaded:
+        if record.attrs.offloaded:
             self.mark(stored.key_hash, stored.sequence)
         self.put(stored.key, description._replace(manifest_bytes=sum(map(len, manifest))).pack(), *manifest)
         self._skipped.pop(stored.key, None)
@@ -311,7 +311,7 @@ class Index:
                     return found
                 oldest = found[-1].record
                 needed = {*self.marked(key_hash), *self._near_last_whole_save(oldest, objects)}
-                needed |= {found[0].record.life.went_back_from} - {0}
+                needed |= {found[0].record.attrs.went_back_from} - {0}
                 older = (sequence for sequence in sorted(needed, reverse=True) if sequence < oldest.sequence)
                 return found + [version for sequence in older for version in at(key_hash, sequence)]
             newest = found[0].record
@@ -335,7 +335,7 @@ class Index:
     def _near_last_whole_save(self, record: Record, older: Iterator[Stored]) -> list[int]:
         """Return the `older` sequences from the time when another file of the save stopped being uploaded."""
         times = (self._last_published(record.key._replace(name=name)) for name in _saved_with(record))
-        stops = {time for time in times if 0 < time <= record.life.published_at}
+        stops = {time for time in times if 0 < time <= record.attrs.published_at}
         objects = list(older) if stops else []
         published_at = cache(self._published_at)
         nearby = []
@@ -353,7 +353,7 @@ class Index:
 
     def _published_at(self, stored: Stored) -> int:
         with suppress(Damaged):
-            return self.read(stored)[0].record.life.published_at
+            return self.read(stored)[0].record.attrs.published_at
         return 0
 
 

@@ -47,7 +47,7 @@ def merge_node_yaml(path: Path, document: "Document", from_flags: Flags, from_en
         if len(where) == 1 and text == IS_MISSING:
             text += f"; write it here or set {variables_of(str(where[0]))[0]}"
         key_position = document.keys.get(where) if mistake.at_key else None
-        file_problems.append(Problem(key_position or document.place_of(where), dotted(where), text))
+        file_problems.append(Problem(key_position or document.position_of(where), dotted(where), text))
     if config is None or file_problems:
         file_errors = str(refusal(str(path), file_problems)).splitlines()
         raise ConfigError("\n".join(file_errors + flag_and_env_errors))

@@ -38,7 +38,7 @@ _CURLY = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Place:
+class FilePosition:
     """A position in the file, counted from 1 as editors do."""
 
     line: int
@@ -49,19 +49,19 @@ class Place:
 class Problem:
     """One error, with its position in the file."""
 
-    place: Place
+    position: FilePosition
     key: str
     text: str
 
     def line(self, file: str) -> str:
         """Return `file:line:column: key: what is wrong`."""
         key = f"{self.key}: " if self.key else ""
-        return f"{file}:{self.place.line}:{self.place.column}: {key}{self.text}"
+        return f"{file}:{self.position.line}:{self.position.column}: {key}{self.text}"
 
 
 def refusal(file: str, problems: Iterable[Problem]) -> ConfigError:
     """Return an error with a line for each problem, in the order of the file."""
-    ordered = sorted(problems, key=lambda problem: problem.place)
+    ordered = sorted(problems, key=lambda problem: problem.position)
     return ConfigError("\n".join(problem.line(file) for problem in ordered))
 
 
@@ -70,15 +70,15 @@ class Document:
     """A parsed file: its values, the position of each key and value, and its YAML-level errors."""
 
     value: Any = None
-    keys: dict[KeyPath, Place] = field(default_factory=dict)
-    values: dict[KeyPath, Place] = field(default_factory=dict)
+    keys: dict[KeyPath, FilePosition] = field(default_factory=dict)
+    values: dict[KeyPath, FilePosition] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
 
-    def place_of(self, path: KeyPath) -> Place:
+    def position_of(self, path: KeyPath) -> FilePosition:
         """Return the position of the value at `path`, or of its nearest existing parent."""
         while path and path not in self.values:
             path = path[:-1]
-        return self.values.get(path, Place(1, 1))
+        return self.values.get(path, FilePosition(1, 1))
 
 
 class _Loader(yaml.SafeLoader):
@@ -140,7 +140,7 @@ def read_text(text: str, path: str) -> Document:
         raise ConfigError(f"{path}:{line}:{column}: a control character is not allowed in YAML") from None
     except (_TooMuch, RecursionError) as error:
         much = error if isinstance(error, _TooMuch) else _TooMuch(_deep_place(text), _DEEP)
-        where = f"{path}:{much.place.line}:{much.place.column}"
+        where = f"{path}:{much.position.line}:{much.position.column}"
         raise ConfigError(f"{where}: {much}; is it a configuration file?") from None
     return document
 
@@ -182,23 +182,23 @@ def _broken(error: yaml.MarkedYAMLError, text: str, path: str) -> str:
 class _TooMuch(Exception):
     """The file has too many values or is nested too deeply."""
 
-    def __init__(self, place: Place, text: str) -> None:
+    def __init__(self, position: FilePosition, text: str) -> None:
         super().__init__(text)
-        self.place = place
+        self.position = position
 
 
 _DEEP = "is nested too deeply"
 
 
-def _deep_place(text: str) -> Place:
+def _deep_place(text: str) -> FilePosition:
     """Return where the nesting gets too deep. Uses the event API, which does not recurse."""
     depth = 0
     for event in yaml.parse(text, Loader=_Loader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         mark = event.start_mark
         if depth > MAX_DEPTH and mark is not None:
-            return Place(mark.line + 1, mark.column + 1)
-    return Place(1, 1)
+            return FilePosition(mark.line + 1, mark.column + 1)
+    return FilePosition(1, 1)
 
 
 class _Walk:
@@ -228,24 +228,24 @@ class _Walk:
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
         found: dict[str, Any] = {}
-        for key, (place, value_node) in self._entries(node, path, len(path)).items():
+        for key, (position, value_node) in self._entries(node, path, len(path)).items():
             key_path = (*path, key)
-            self._document.keys[key_path] = place
+            self._document.keys[key_path] = position
             found[key] = self.value(value_node, key_path)
         return found
 
     def _entries(
         self, node: yaml.MappingNode, path: KeyPath, depth: int
-    ) -> dict[str, tuple[Place, yaml.Node]]:
+    ) -> dict[str, tuple[FilePosition, yaml.Node]]:
         """Return key -> (its position, its value). Own keys override merged ones; so do earlier merges."""
-        merged: dict[str, tuple[Place, yaml.Node]] = {}
-        own: dict[str, tuple[Place, yaml.Node]] = {}
+        merged: dict[str, tuple[FilePosition, yaml.Node]] = {}
+        own: dict[str, tuple[FilePosition, yaml.Node]] = {}
         for key_node, value_node in node.value:
-            place, key = _place(key_node), key_node.value
+            position, key = _place(key_node), key_node.value
             if depth > len(path):
                 self._count(key_node, depth)
             if not isinstance(key_node, yaml.ScalarNode):
-                self._problem(place, path, "a key must be a word")
+                self._problem(position, path, "a key must be a word")
             elif key_node.tag.endswith(":merge"):
                 sources = value_node.value if isinstance(value_node, yaml.SequenceNode) else [value_node]
                 for source in reversed(sources):
@@ -254,13 +254,15 @@ class _Walk:
                         merged |= self._entries(source, path, depth + 1)
                     else:
                         self._problem(
-                            place, (*path, key), "must be a block or a list of blocks, as in `<<: *name`"
+                            position, (*path, key), "must be a block or a list of blocks, as in `<<: *name`"
                         )
             elif key in own:
                 first = own[key][0].line
-                self._problem(place, (*path, key), f"appears a second time (first on line {first}); keep one")
+                self._problem(
+                    position, (*path, key), f"appears a second time (first on line {first}); keep one"
+                )
             else:
-                own[key] = place, value_node
+                own[key] = position, value_node
         return merged | own
 
     def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
@@ -278,9 +280,9 @@ class _Walk:
         self._problem(_place(node), path, f"{text!r} is not a valid {node.tag.rpartition(':')[2]}")
         return None
 
-    def _problem(self, place: Place, path: KeyPath, text: str) -> None:
-        self._document.problems.append(Problem(place, dotted(path), text))
+    def _problem(self, position: FilePosition, path: KeyPath, text: str) -> None:
+        self._document.problems.append(Problem(position, dotted(path), text))
 
 
-def _place(node: yaml.Node) -> Place:
-    return Place(node.start_mark.line + 1, node.start_mark.column + 1)
+def _place(node: yaml.Node) -> FilePosition:
+    return FilePosition(node.start_mark.line + 1, node.start_mark.column + 1)

@@ -22,7 +22,7 @@ _ROW: Final = struct.Struct(f">{HASH_BYTES}sQQQQ8sII")  # in memory: key hash, `
 _CACHED: Final = 4096  # records that stay decoded after a read; about 6 MB
 
 
-class End(IntEnum):
+class ArchiveReason(IntEnum):
     """Why a record was archived. The values are stored."""
 
     WITHDRAWN = 0
@@ -56,7 +56,7 @@ class Group(NamedTuple):
     kind: str
     origin: str
     signer: PeerId
-    end: End
+    end: ArchiveReason
     may_hide: bool  # `Catalog.hides_older` may be true of them
 
 
@@ -80,12 +80,12 @@ class Summary(NamedTuple):
     @property
     def withdrawn(self) -> bool:
         """Whether the record is a withdrawal, by a user or by a rule."""
-        return self.group.end <= End.COUNTED_OUT
+        return self.group.end <= ArchiveReason.COUNTED_OUT
 
 
-def entry_for(record: Record, set_: str, end: End) -> Entry:
+def entry_for(record: Record, set_: str, end: ArchiveReason) -> Entry:
     """Return what to store in order to archive a record."""
-    may_hide = bool(record.series) or (record.withdrawn and record.life.renamed)
+    may_hide = bool(record.series) or (record.withdrawn and record.attrs.renamed)
     numbers = _NUMBERS.pack(
         record.sequence,
         record.stamp,
@@ -115,7 +115,7 @@ class Archive:
         self._counts: list[int] = []
         self._indices: dict[bytes, int | None] = {}  # by the stored form of a group
         self._cache: dict[bytes, Record] = {}
-        self.latest_expiry = 0  # no `End.AGED` record expires later
+        self.latest_expiry = 0  # no `ArchiveReason.AGED` record expires later
         self.reads = 0
 
     def __len__(self) -> int:
@@ -143,7 +143,7 @@ class Archive:
                 named = names[tag >> 16] = array("Q")
             named.append(tag << 32 | index)
             counts[index] += 1
-            if expires_at > self.latest_expiry and group.end is End.AGED:
+            if expires_at > self.latest_expiry and group.end is ArchiveReason.AGED:
                 self.latest_expiry = expires_at
             if (run := added.get(group.set)) is None:
                 run = added[group.set] = bytearray()
@@ -152,7 +152,7 @@ class Archive:
 
     def _new_group(self, stored: bytes) -> int | None:
         try:
-            end, may_hide = End(stored[PEER_ID_BYTES]), bool(stored[PEER_ID_BYTES + 1])
+            end, may_hide = ArchiveReason(stored[PEER_ID_BYTES]), bool(stored[PEER_ID_BYTES + 1])
             signer, set_ = PeerId(stored[:PEER_ID_BYTES]), stored[PEER_ID_BYTES + 2 :].decode()
         except (IndexError, ValueError):
             return None  # The row is damaged. Peers send its record again.

@@ -38,7 +38,7 @@ from itertools import chain, groupby
 from typing import Final
 
 from ringgossip._base.compat import StrEnum
-from ringgossip.content.archive import Archive, ArchiveStore, End, Entry, Summary, entry_for
+from ringgossip.content.archive import Archive, ArchiveReason, ArchiveStore, Entry, Summary, entry_for
 from ringgossip.content.certificates import Certificates
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.order import precedence
@@ -277,7 +277,7 @@ class Catalog:
 
     def _own_end(self, record: Record) -> Unlisted:
         """Return whether a record has expired or is withdrawn, ignoring the signer's status."""
-        if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.life.expired):
+        if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.attrs.expired):
             return Unlisted.EXPIRED
         if record.withdrawn:
             return Unlisted.WITHDRAWN
@@ -294,7 +294,7 @@ class Catalog:
         """
         if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
             return False
-        return record.life.expired if record.withdrawn else self.cutoffs.is_cut_off(record)
+        return record.attrs.expired if record.withdrawn else self.cutoffs.is_cut_off(record)
 
     def hides_older(self, record: Record) -> bool:
         """Return whether an unlisted record keeps earlier authors' versions of its name from counting.
@@ -308,13 +308,13 @@ class Catalog:
 
     def may_hide_others(self, authors: Set[str]) -> bool:
         """Return whether a cutoff or an archived rename of these nodes may hide another's version."""
-        withdrawn = (group for group, _ in self.archive.counts() if group.end is End.WITHDRAWN)
+        withdrawn = (group for group, _ in self.archive.counts() if group.end is ArchiveReason.WITHDRAWN)
         has_renames = any(group.origin in authors and not KINDS[group.kind].live for group in withdrawn)
         return has_renames or self.cutoffs.is_any_by(authors)
 
     def is_renamed(self, record: Record) -> bool:
         """Return whether a name is withdrawn only because its file was renamed."""
-        return self.unlisted(record) is Unlisted.WITHDRAWN and record.life.renamed
+        return self.unlisted(record) is Unlisted.WITHDRAWN and record.attrs.renamed
 
     def has_history(self, newest: Record) -> bool:
         """Return whether the older versions of an artifact can be listed, fetched and rolled back to."""
@@ -325,18 +325,18 @@ class Catalog:
         if self.unlisted(newest) is not Unlisted.EXPIRED:
             return False
         end = self.record_governing_history(newest)
-        return (end.withdrawn or end is not newest) and bool(end.life.undoable or end.life.history_from)
+        return (end.withdrawn or end is not newest) and bool(end.attrs.undoable or end.attrs.history_from)
 
     def record_governing_history(self, newest: Record) -> Record:
         """Return the record that governs an artifact's history: the newest, or another trainer's cutoff."""
         if newest.withdrawn or not newest.series or not self.cutoffs.is_cut_off(newest):
             return newest
         others = (other for other in self.named(newest.kind, newest.name) if other.origin != newest.origin)
-        return next((other for other in others if other.life.cutoff and not other.life.newest), newest)
+        return next((other for other in others if other.attrs.cutoff and not other.attrs.newest), newest)
 
     def is_in_history(self, record: Record, newest: Record) -> bool:
         """Return whether holders may keep a version in their trash, given its artifact's newest record."""
-        return 0 < newest.life.history_from <= record.sequence and self.has_history(newest)
+        return 0 < newest.attrs.history_from <= record.sequence and self.has_history(newest)
 
     def signed_by(self, name: str, generation: int | None) -> Iterator[Record]:
         """Yield the listed records of a token's nodes, or of a node up to this generation (None: all)."""
@@ -483,15 +483,15 @@ class Catalog:
             or self._records[record.kind].get(key_hash) != record
         ):
             return None
-        life = record.life
-        if life.cutoff or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
+        attrs = record.attrs
+        if attrs.cutoff or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
             return None
         if record.withdrawn:
-            end = End.COUNTED_OUT if life.expired else End.WITHDRAWN
+            end = ArchiveReason.COUNTED_OUT if attrs.expired else ArchiveReason.WITHDRAWN
         elif 0 < record.expires_at <= self.expired_until:
-            end = End.AGED
+            end = ArchiveReason.AGED
         elif code is Unlisted.RETIRED:
-            end = End.RETIRED
+            end = ArchiveReason.RETIRED
         else:
             return None
         return entry_for(record, self.set_of(record), end)
@@ -511,7 +511,7 @@ class Catalog:
             self._counts[group.origin] = self._counts.get(group.origin, 0) + count
         # A crash may have lost the order that retired them.
         for one in self.archive.select(
-            lambda it: it.end is End.RETIRED and not self._certificates.is_retired(it.signer)
+            lambda it: it.end is ArchiveReason.RETIRED and not self._certificates.is_retired(it.signer)
         ):
             self.recall(one.key_hash)
 
@@ -519,7 +519,7 @@ class Catalog:
         """Set `expired_until`, also to an earlier time: archived records that expire later come back."""
         self.expired_until = expired_until
         if expired_until < self.archive.latest_expiry:
-            for one in self.archive.select(lambda group: group.end is End.AGED):
+            for one in self.archive.select(lambda group: group.end is ArchiveReason.AGED):
                 if one.expires_at > expired_until:
                     self.recall(one.key_hash)
             self.archive.latest_expiry = expired_until
@@ -532,7 +532,7 @@ class Catalog:
 
     def has_expired(self, summary: Summary) -> bool:
         """Return whether an archived record has expired by age or by its author's count."""
-        return summary.group.end is End.COUNTED_OUT or 0 < summary.expires_at <= self.expired_until
+        return summary.group.end is ArchiveReason.COUNTED_OUT or 0 < summary.expires_at <= self.expired_until
 
     def archived_hash(self, key_hash: bytes) -> bytes | None:
         """Return the hash of an artifact's record if that is archived."""

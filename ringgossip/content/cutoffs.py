@@ -19,7 +19,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from ringgossip.content.order import is_mirrored
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.sidecars import subject_of
 
 
@@ -46,14 +46,14 @@ class Cutoffs:
             self._sorted.pop((before.kind, before.series), None)
         if before is not None:
             self._by_name.get((before.series, before.name), {}).pop(before.origin, None)
-        if record is None or not record.series or not (life := record.life).cutoff:
+        if record is None or not record.series or not (attrs := record.attrs).cutoff:
             return
         if is_mirrored(record):
             self._by_name.setdefault((record.series, record.name), {})[record.origin] = record
         else:
             series = record.kind, record.series
             self._by_series.setdefault(series, {})[record.key] = _Cutoff(
-                life.cutoff, life.cutoff_count, record
+                attrs.cutoff, attrs.cutoff_count, record
             )
             self._sorted.pop(series, None)
 
@@ -77,29 +77,29 @@ class Cutoffs:
     def is_cut_off(self, record: Record) -> bool:
         """Return whether a cutoff ends this record."""
         return not record.withdrawn and (
-            self._ends_by_name(record) or self.ends_by_count(record, record.life)
+            self._ends_by_name(record) or self.ends_by_count(record, record.attrs)
         )
 
     def _ends_by_name(self, record: Record) -> bool:
         carriers = self._by_name.get((record.series, subject_of(record.name))) if self._by_name else None
         if not carriers:
             return False
-        life = record.life
-        if life.pinned or life.offloaded or life.is_exempt:
+        attrs = record.attrs
+        if attrs.pinned or attrs.offloaded or attrs.is_exempt:
             return False
         others = (carrier for carrier in carriers.values() if carrier.origin != record.origin)
-        later = (carrier for carrier in others if life.published_at < carrier.life.cutoff)
+        later = (carrier for carrier in others if attrs.published_at < carrier.attrs.cutoff)
         return any(self._may_end(carrier, carrier.name) for carrier in later)
 
-    def ends_by_count(self, record: Record, life: Life) -> bool:
-        """Return whether the cutoff of a `newest` rule ends a version, if it has the terms `life`."""
+    def ends_by_count(self, record: Record, attrs: VersionAttributes) -> bool:
+        """Return whether the cutoff of a `newest` rule ends a version, if it has the terms `attrs`."""
         if (record.kind, record.series) not in self._by_series:
             return False
         for position, names, carrier in self._of(record.kind, record.series):
-            if position <= life.position or life.pinned or not life.newest:
+            if position <= attrs.position or attrs.pinned or not attrs.newest:
                 break
             if (
-                names >= life.newest
+                names >= attrs.newest
                 and carrier.origin != record.origin
                 and self._may_end(carrier, record.name)
             ):

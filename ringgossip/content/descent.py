@@ -55,7 +55,7 @@ def descent(earlier: Record, later: Record) -> Descent:
     """Return how `later` relates to `earlier`. Both are versions of one artifact."""
     is_same_content = earlier.root == later.root
     # An amendment, such as a pin, carries the mark of an offload on.
-    if earlier.life.offloaded and not (is_same_content and later.life.offloaded):
+    if earlier.attrs.offloaded and not (is_same_content and later.attrs.offloaded):
         return Descent.OFFLOADED
     if is_same_content:
         return Descent.CONTINUES
@@ -77,20 +77,20 @@ def _descent_of_games(earlier: Record, later: Record) -> Descent:
         return Descent.OTHER_FOLDER
     if _lost_games(earlier, later):
         return Descent.FEWER_GAMES
-    oldest_known_restart, _ = later.life.runs[-1]
-    if later.life.earlier_runs and earlier.sequence <= oldest_known_restart:
+    oldest_known_restart, _ = later.attrs.runs[-1]
+    if later.attrs.earlier_runs and earlier.sequence <= oldest_known_restart:
         return Descent.UNKNOWN
     return Descent.CONTINUES
 
 
 def _descent_of_finished_file(earlier: Record, later: Record) -> Descent:
-    keeps_history = max(earlier.life.versions, later.life.versions) > 1
+    keeps_history = max(earlier.attrs.versions, later.attrs.versions) > 1
     # Holders keep the last model of a run, which a restored author's version of that number would overwrite.
-    is_later_run = earlier.store == later.store and earlier.life.resumed_at < later.life.resumed_at
+    is_later_run = earlier.store == later.store and earlier.attrs.resumed_at < later.attrs.resumed_at
     if (keeps_history or is_later_run) and earlier.sequence == later.sequence:
         return Descent.OTHER_FOLDER
     # Authors of 0.3.0 publish a leftover over their own version from another data folder.
-    is_leftover = later.life.preexisting and later.life.saved_at < earlier.life.saved_at
+    is_leftover = later.attrs.preexisting and later.attrs.saved_at < earlier.attrs.saved_at
     if is_leftover and _is_from_other_folder(earlier, later):
         return Descent.OLDER_FILE
     if _lost_games(earlier, later):
@@ -110,9 +110,9 @@ def _is_from_other_folder(earlier: Record, later: Record) -> bool:
 
 def _continues_backup(earlier: Record, later: Record) -> bool:
     """Return whether the history of `later` got the sequence of `earlier` from another run of the author."""
-    for resumed_from, resumed_at in later.life.runs:
+    for resumed_from, resumed_at in later.attrs.runs:
         if resumed_from < earlier.sequence <= later.sequence:
-            return resumed_at not in (0, earlier.life.resumed_at)  # Before 0.5.0, runs have no time.
+            return resumed_at not in (0, earlier.attrs.resumed_at)  # Before 0.5.0, runs have no time.
     return False
 
 
@@ -157,13 +157,13 @@ def deleted_between(earlier: Record, later: Record) -> int:
     if earlier.root == later.root or earlier.sequence >= later.sequence:
         return 0
     if _is_counted_anew(earlier, later):
-        return max(1, later.life.deleted_games)
-    return later.life.deleted_games - earlier.life.deleted_games
+        return max(1, later.attrs.deleted_games)
+    return later.attrs.deleted_games - earlier.attrs.deleted_games
 
 
 def _is_counted_anew(earlier: Record, later: Record) -> bool:
     """Return whether the author has lost its count between the two, as when it goes back to 0.5.0."""
-    before, after = earlier.life, later.life
+    before, after = earlier.attrs, later.attrs
     if after.deleted_games == before.deleted_games:
         return after.deleted_since != before.deleted_since
     return after.deleted_games < before.deleted_games
@@ -178,7 +178,7 @@ def deleted_share(earlier: Record, later: Record) -> float:
 
 def has_deleted_games_of(sequence: int, earlier: Record, later: Record) -> bool:
     """Return whether version `sequence` of the same file has each game of `earlier` that `later` lacks."""
-    since = earlier.sequence if _is_counted_anew(earlier, later) else later.life.deleted_since
+    since = earlier.sequence if _is_counted_anew(earlier, later) else later.attrs.deleted_since
     return since <= sequence <= earlier.sequence
 
 
@@ -201,7 +201,7 @@ def has_fewer_games(earlier: Record, other: Record) -> bool:
 
 def outlasts_expiry(earlier: Record, expired: Record) -> bool:
     """Return whether a version was offloaded for good, and the record that expired is of a later file."""
-    return earlier.life.is_offloaded_for_good and earlier.root != expired.root
+    return earlier.attrs.is_offloaded_for_good and earlier.root != expired.root
 
 
 def is_overtaken(arriving: Record, held: Record) -> bool:

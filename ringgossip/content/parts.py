@@ -1,8 +1,8 @@
 """Which files a checkpoint has, in a form that fits into its record.
 
 A *part* is a file's path without its numbers and ids, so all shards of a model are one part. A file with data
-in it adds a second part, which an empty file lacks. `Life.parts` holds the sorted 16-bit hashes of the parts;
-of very many, only the lowest. Any node can thus compare two saves without having either.
+in it adds a second part, which an empty file lacks. `VersionAttributes.parts` holds the sorted 16-bit hashes
+of the parts; of very many, only the lowest. Any node can thus compare two saves without having either.
 
 Each further file of a pattern adds a part too, because ranks die on their own. Notes are no parts.
 """
@@ -59,7 +59,7 @@ def parts_of(has_data: Mapping[str, bool]) -> bytes:
 
 
 def file_names_of(paths: Iterable[str]) -> bytes:
-    """Return `Life.file_names`, which `lacks_parts` compares too."""
+    """Return `VersionAttributes.file_names`, which `lacks_parts` compares too."""
     return _packed(paths)
 
 
@@ -81,16 +81,16 @@ def lacks_parts(parts: bytes, of: bytes) -> bool:
 
 def is_thinner(new: Record, old: Record) -> bool:
     """Return whether `new` lacks files of `old`, and so must not end it."""
-    if old.is_folder and bool(new.life.parts) != bool(old.life.parts):
+    if old.is_folder and bool(new.attrs.parts) != bool(old.attrs.parts):
         return new.size < BULK * old.size  # A command or an older release has published one of them.
-    return lacks_parts(new.life.parts, of=old.life.parts)
+    return lacks_parts(new.attrs.parts, of=old.attrs.parts)
 
 
 def yields_to(parts: bytes, size: int, rival: Record) -> bool:
     """Return whether a save is a remnant of `rival`. If each lacks something, the smaller one is."""
-    if not lacks_parts(parts, of=rival.life.parts):
+    if not lacks_parts(parts, of=rival.attrs.parts):
         return False
-    return size < rival.size or not lacks_parts(rival.life.parts, of=parts)
+    return size < rival.size or not lacks_parts(rival.attrs.parts, of=parts)
 
 
 def _hashes(parts: bytes) -> set[bytes]:

@@ -72,4 +72,4 @@ def newest_until(modified: Mapping[str, int], limit: int) -> str | None:
 
 def is_saved_pointer(record: Record) -> bool:
     """Return whether a mirror has taken a small file of a save for a pointer (`statements.py`)."""
-    return bool(record.life.partners) and record.life.versions == KEPT_VERSIONS
+    return bool(record.attrs.partners) and record.attrs.versions == KEPT_VERSIONS

@@ -5,7 +5,7 @@ unchanged, so every peer sees exactly the signed bytes.
 
     body   = msgpack [kind, origin, name, sequence, stamp, store, size, chunk_size,
                       root, metadata, signer, ...]      metadata = bin(msgpack map)
-           then: withdrawn (a bool, since 0.2.0), life (an array, see `Life`, since 0.3.0)
+           then: withdrawn (a bool, since 0.2.0), life (an array, see `VersionAttributes`, since 0.3.0)
     packed = msgpack [bin(body), bin(signature)]        at most 1,000 bytes
 
 A withdrawal repeats the content fields of the version that it withdraws, so a peer that does not know
@@ -70,9 +70,9 @@ _KEY_CONTEXT: Final = "ringgossip artifact key"
 _SERIES_CONTEXT: Final = "ringgossip series"
 _FIELDS: Final = 11
 _FIRST_TERMS: Final = (
-    8  # the fields of `Life` in 0.3.0; later ones are left out while they have their defaults
+    8  # the fields of `VersionAttributes` in 0.3.0; later ones are left out while they have their defaults
 )
-_LIFE: Final = 12  # index of the `life` field in the body
+_ATTRS: Final = 12  # index of the `attrs` field in the body
 _TRIES: Final = 4096  # nonces tried by `_smaller` (about 10 ms), needed only at the maximum sequence
 
 
@@ -115,7 +115,7 @@ class ArtifactKey(NamedTuple):
         return cls(*parts)
 
 
-class Life(NamedTuple):
+class VersionAttributes(NamedTuple):
     """A version's signed attributes: when it was made, how long it stays, and how it relates to others.
 
     The order of the fields is their encoding, so add new ones at the end. A record of an earlier release
@@ -213,7 +213,7 @@ class Life(NamedTuple):
         """`resumed_from` and `resumed_at` of the author's latest runs, newest first."""
         return [(self.resumed_from, self.resumed_at), *_RUN.iter_unpack(self.earlier_runs)]
 
-    def resumed(self, last: int) -> "Life":
+    def resumed(self, last: int) -> "VersionAttributes":
         """Return the life of a run's first version, which follows the sequence `last`."""
         runs = _RUN.pack(self.resumed_from, self.resumed_at) + self.earlier_runs if last else b""
         runs = runs[: _MAX_EARLIER_RUNS * _RUN.size]
@@ -229,7 +229,7 @@ class Life(NamedTuple):
         """Whether the author must not let the name expire, because that would end an offloaded version."""
         return bool(self.last_offloaded) or (self.offloaded and not (self.lifetime or self.series))
 
-    def without_expiry(self) -> "Life":
+    def without_expiry(self) -> "VersionAttributes":
         """Return these terms without those that end the name. A cutoff of other names keeps its series."""
         series = self.series if self.cutoff else 0
         return self._replace(lifetime=0, lifetime_from=0, series=series, newest=0, position=0)
@@ -252,7 +252,7 @@ class Life(NamedTuple):
         return -(-self.published_at // 1000) + self.lifetime
 
 
-NO_LIFE: Final = Life()
+NO_ATTRS: Final = VersionAttributes()
 
 
 @lru_cache(maxsize=256)
@@ -261,38 +261,38 @@ def series_id(kind: str, pattern: str) -> int:
     return int.from_bytes(hash_tagged(_SERIES_CONTEXT, f"{kind}/{pattern}".encode())[:7], "big") | 1
 
 
-def _encoded(life: Life) -> tuple[int | bytes, ...]:
-    length = len(life)
-    while length > _FIRST_TERMS and life[length - 1] == NO_LIFE[length - 1]:
+def _encoded(attrs: VersionAttributes) -> tuple[int | bytes, ...]:
+    length = len(attrs)
+    while length > _FIRST_TERMS and attrs[length - 1] == NO_ATTRS[length - 1]:
         length -= 1
-    return life[:length]
+    return attrs[:length]
 
 
 def _is_in_range(value: Any) -> bool:
     return type(value) is bytes or bool(0 <= value < 2**63)
 
 
-def _life(fields: tuple[Any, ...]) -> Life:
-    """Read the `Life` of a body. A malformed one is ignored: older peers admit the record, so we must too."""
-    if len(fields) <= _LIFE or type(fields[_LIFE]) is not tuple:
-        return NO_LIFE
-    values = fields[_LIFE][: len(NO_LIFE)]
+def _attrs(fields: tuple[Any, ...]) -> VersionAttributes:
+    """Read a body's attributes. Malformed ones are ignored: older peers admit the record, so we must too."""
+    if len(fields) <= _ATTRS or type(fields[_ATTRS]) is not tuple:
+        return NO_ATTRS
+    values = fields[_ATTRS][: len(NO_ATTRS)]
     valid = [
         value is usual or (type(value) is type(usual) and _is_in_range(value))  # Most have their default.
-        for value, usual in zip(values, NO_LIFE)
+        for value, usual in zip(values, NO_ATTRS)
     ]
     if not all(valid):
         if not all(valid[:_FIRST_TERMS]):
-            return NO_LIFE
+            return NO_ATTRS
         values = values[:_FIRST_TERMS]  # as 0.3.0 reads it
-    life = Life(*values)
-    if len(life.earlier_runs) % _RUN.size:
-        life = Life(*values[:_FIRST_TERMS])
-    return life if 1 <= life.versions <= MAX_VERSIONS else NO_LIFE
+    attrs = VersionAttributes(*values)
+    if len(attrs.earlier_runs) % _RUN.size:
+        attrs = VersionAttributes(*values[:_FIRST_TERMS])
+    return attrs if 1 <= attrs.versions <= MAX_VERSIONS else NO_ATTRS
 
 
 class _Protection(NamedTuple):
-    """Fields of `Life` that are kept or dropped together, and what the user loses without them."""
+    """Attributes that are kept or dropped together, and what the user loses without them."""
 
     fields: tuple[str, ...]
     loss: str
@@ -323,52 +323,54 @@ _PROTECTIONS: Final = (
 )
 
 
-def _taken(life: Life, source: Life, protection: _Protection) -> Life:
-    """Return `life` with the values that `source` has for a protection."""
-    return life._replace(**{name: getattr(source, name) for name in protection.fields})
+def _taken(attrs: VersionAttributes, source: VersionAttributes, protection: _Protection) -> VersionAttributes:
+    """Return `attrs` with the values that `source` has for a protection."""
+    return attrs._replace(**{name: getattr(source, name) for name in protection.fields})
 
 
-def _without_extras(life: Life, runs: int = 1) -> Life:
-    """Return `life` without what protects nothing, but with up to `runs` of its earlier runs.
+def _without_extras(attrs: VersionAttributes, runs: int = 1) -> VersionAttributes:
+    """Return `attrs` without what protects nothing, but with up to `runs` of its earlier runs.
 
     The anchor only saves messages. One earlier run is enough: holders keep every version from before the
     oldest run that a record names (`Descent.UNKNOWN`).
     """
-    return life._replace(anchor=0, earlier_runs=life.earlier_runs[: runs * _RUN.size])
+    return attrs._replace(anchor=0, earlier_runs=attrs.earlier_runs[: runs * _RUN.size])
 
 
-def _terms(life: Life, withdrawn: bool) -> Life:
+def _terms(attrs: VersionAttributes, withdrawn: bool) -> VersionAttributes:
     """Return what no record drops: without it, peers would disagree on when the artifact ends."""
-    terms = life._replace(anchor=0)
+    terms = attrs._replace(anchor=0)
     for protection in _PROTECTIONS:
-        terms = _taken(terms, NO_LIFE, protection)
+        terms = _taken(terms, NO_ATTRS, protection)
     return terms._replace(
-        series=life.series if life.newest or life.cutoff else 0,
-        position=life.position if life.newest else 0,
-        modified_ns=life.modified_ns if life.newest or not withdrawn else 0,
+        series=attrs.series if attrs.newest or attrs.cutoff else 0,
+        position=attrs.position if attrs.newest else 0,
+        modified_ns=attrs.modified_ns if attrs.newest or not withdrawn else 0,
     )
 
 
-def _fitted(life: Life, withdrawn: bool, fits: Callable[[Life], bool]) -> Life:
-    """Return as much of `life` as fits, rather than refuse a name and metadata that an earlier release took.
+def _fitted(
+    attrs: VersionAttributes, withdrawn: bool, fits: Callable[[VersionAttributes], bool]
+) -> VersionAttributes:
+    """Return as much of `attrs` as fits, rather than refuse a name and metadata that an earlier release took.
 
     If not even the terms fit, they are returned all the same, and the record is refused.
     """
-    if fits(life):
-        return life
+    if fits(attrs):
+        return attrs
     for runs in range(_MAX_EARLIER_RUNS, 0, -1):
-        if fits(lean := _without_extras(life, runs)):
+        if fits(lean := _without_extras(attrs, runs)):
             return lean
-    kept = _terms(life, withdrawn)
+    kept = _terms(attrs, withdrawn)
     if not fits(kept):
-        return NO_LIFE if _taken(kept, NO_LIFE, _TIMES) == NO_LIFE else kept
+        return NO_ATTRS if _taken(kept, NO_ATTRS, _TIMES) == NO_ATTRS else kept
     for protection in _PROTECTIONS:
         if fits(more := _taken(kept, lean, protection)):
             kept = more
     return kept
 
 
-def dropped_protections(wanted: Life, signed: Life) -> list[str]:
+def dropped_protections(wanted: VersionAttributes, signed: VersionAttributes) -> list[str]:
     """Return what the user loses because a record had room only for `signed`, the worst first."""
     if wanted == signed:
         return []
@@ -382,8 +384,8 @@ def dropped_protections(wanted: Life, signed: Life) -> list[str]:
 
 
 @lru_cache(maxsize=4096)  # Many rules go through the files of a save, and through those of the one before.
-def _life_of(body: bytes) -> Life:
-    return _life(msgpack.unpackb(body, use_list=False, strict_map_key=False))
+def _attrs_of(body: bytes) -> VersionAttributes:
+    return _attrs(msgpack.unpackb(body, use_list=False, strict_map_key=False))
 
 
 @frozen
@@ -404,8 +406,8 @@ class Record:
     body: bytes
     signature: bytes
     withdrawn: bool = False  # the origin has withdrawn the artifact
-    expires_at: int = 0  # `life.expires_at`, decoded once because every listing checks it
-    series: int = 0  # `life.series`, likewise
+    expires_at: int = 0  # `attrs.expires_at`, decoded once because every listing checks it
+    series: int = 0  # `attrs.series`, likewise
     key: ArtifactKey = field(init=False, repr=False, compare=False)
     # The hash of the body, which represents this record in the catalog's Merkle digest.
     hash: bytes = field(init=False, repr=False, compare=False)
@@ -427,19 +429,19 @@ class Record:
         return decoded
 
     @property
-    def life(self) -> Life:
+    def attrs(self) -> VersionAttributes:
         """The timestamps and retention settings. Decoded on access; recent results are cached."""
-        return _life_of(self.body)
+        return _attrs_of(self.body)
 
     @property
     def is_undoable_end(self) -> bool:
         """Whether a mirror has ended the name, so that its last version may still be kept."""
-        return self.withdrawn and self.life.undoable
+        return self.withdrawn and self.attrs.undoable
 
     @property
     def is_routine(self) -> bool:
         """Whether it only continues a live file, and is not gossiped (`protocol/routine/`)."""
-        return self.life.anchor != 0 and KINDS[self.kind].live
+        return self.attrs.anchor != 0 and KINDS[self.kind].live
 
     @property
     def is_folder(self) -> bool:
@@ -475,12 +477,12 @@ def without_epoch(metadata: Mapping[str, Scalar]) -> dict[str, Scalar]:
 
 def anchor_of(record: Record) -> int:
     """Return the number that a version shares with the routine versions after it. It is never 0."""
-    return record.life.anchor or int.from_bytes(record.hash[:7], "big") | 1
+    return record.attrs.anchor or int.from_bytes(record.hash[:7], "big") | 1
 
 
 def publication_of(record: Record) -> tuple[bytes, int, int]:
     """Return what a version has in common with its amendments, and with a correction of its stamp."""
-    published_at = record.life.published_at
+    published_at = record.attrs.published_at
     return record.root, 0 if published_at else record.stamp, published_at
 
 
@@ -501,14 +503,14 @@ def make_record(
     sign: Callable[[bytes], bytes],
     withdrawn: bool = False,
     above: Record | None = None,
-    life: Life = NO_LIFE,
+    attrs: VersionAttributes = NO_ATTRS,
 ) -> Record:
     """Encode and sign a record. Raises `UsageError` if members would not admit it.
 
     `sign` returns the 64-byte Ed25519 signature by the key of `signer`. `above` is a record with the same
     sequence that the new one must replace, even on peers that break the tie by the smaller hash.
 
-    A long name with much metadata may leave no room for all of `life`. The caller must then report
+    A long name with much metadata may leave no room for all of `attrs`. The caller must then report
     `dropped_protections`.
     """
     for label, value in metadata.items():
@@ -519,9 +521,9 @@ def make_record(
         fields: tuple[Any, ...] = (
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
-        life = _fitted(life, withdrawn, partial(_fits, (*fields, withdrawn)))
-        extended = (*fields, withdrawn) if life == NO_LIFE else (*fields, withdrawn, _encoded(life))
-        fields = extended if withdrawn or len(extended) > _LIFE else fields
+        attrs = _fitted(attrs, withdrawn, partial(_fits, (*fields, withdrawn)))
+        extended = (*fields, withdrawn) if attrs == NO_ATTRS else (*fields, withdrawn, _encoded(attrs))
+        fields = extended if withdrawn or len(extended) > _ATTRS else fields
         body: bytes = msgpack.packb(fields)
         if above is not None:
             body = _smaller(extended, above.hash) or body
@@ -544,9 +546,9 @@ def _length(body: bytes) -> int:
     return len(msgpack.packb((body, bytes(SIGNATURE_BYTES))))
 
 
-def _fits(fields: tuple[Any, ...], life: Life) -> bool:
-    """Return whether a record with these fields has room for `life`."""
-    return _length(msgpack.packb((*fields, _encoded(life)))) <= MAX_RECORD_BYTES
+def _fits(fields: tuple[Any, ...], attrs: VersionAttributes) -> bool:
+    """Return whether a record with these fields has room for `attrs`."""
+    return _length(msgpack.packb((*fields, _encoded(attrs)))) <= MAX_RECORD_BYTES
 
 
 def _smaller(fields: tuple[Any, ...], limit: bytes) -> bytes | None:
@@ -631,7 +633,7 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
     kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer = fields[
         :_FIELDS
     ]
-    life = _life(fields)
+    attrs = _attrs(fields)
     return Record(
         # A few kinds, origins and names recur in many records: intern them to save memory.
         sys.intern(kind),
@@ -649,8 +651,8 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
         signature,
         # Any value other than `true` is treated as an unknown field, not as an error.
         len(fields) > _FIELDS and fields[_FIELDS] is True,
-        life.expires_at,
-        life.series,
+        attrs.expires_at,
+        attrs.series,
     )
 
 

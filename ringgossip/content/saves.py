@@ -1,7 +1,8 @@
 """How records state what was saved together, and which versions therefore make whole saves.
 
 Weights load beside the optimizer state of another step without any error. Only the author knows that two
-files belong together (`folders/mirror/saves.py`, `folders/commits.py`), so it states that in `Life.partners`:
+files belong together (`folders/mirror/saves.py`, `folders/commits.py`), so it states that in
+`VersionAttributes.partners`:
 
 - A version names the other files of its save.
 - The end of a deleted name names the files that replace it.
@@ -61,11 +62,11 @@ def writing_order(record: Record) -> tuple[int, bool, int]:
     With times in whole seconds, many tie. A `latest` or a marker is written after what it names, and is
     smaller, or else has had its name before.
     """
-    return record.life.modified_ns, not record.size or record.sequence > record.life.since + 1, -record.size
+    return record.attrs.modified_ns, not record.size or record.sequence > record.attrs.since + 1, -record.size
 
 
 def pack_save(files: Sequence[SavedFile], earlier: Sequence[SavedFile] = ()) -> dict[str, bytes]:
-    """Return `Life.partners` for each file of one save.
+    """Return `VersionAttributes.partners` for each file of one save.
 
     Readers may have the `earlier` files of the save already, by records that name none of these. So no path
     between `files` leads through them, and each of `files` names its share of them.
@@ -80,7 +81,7 @@ def pack_save(files: Sequence[SavedFile], earlier: Sequence[SavedFile] = ()) -> 
 
 
 def pack_successors(name: str, files: Iterable[SavedFile]) -> bytes:
-    """Return `Life.partners` for the end of a name that these files replace."""
+    """Return `VersionAttributes.partners` for the end of a name that these files replace."""
     return _pack(name, _largest(files))
 
 
@@ -101,7 +102,7 @@ def _pack(own_name: str, files: Iterable[SavedFile]) -> bytes:
 
 def partners_of(record: Record) -> Partners:
     """Return the files that a version was saved with, or that replace the name which a record ends."""
-    if not record.life.partners:
+    if not record.attrs.partners:
         return {}  # The cache would keep thousands of records of growing files alive.
     return _parsed_partners(record)
 
@@ -109,7 +110,7 @@ def partners_of(record: Record) -> Partners:
 @lru_cache(maxsize=8192)
 def _parsed_partners(record: Record) -> Partners:
     partners = {}
-    for root, encoded in _PARTNER.findall(record.life.partners):
+    for root, encoded in _PARTNER.findall(record.attrs.partners):
         text = encoded.decode(errors="replace")
         is_whole = text.startswith(_WHOLE_NAME)
         partners[text[1:].replace(_WHOLE_NAME, "/") if is_whole else join(dirname(record.name), text)] = root
@@ -128,12 +129,12 @@ def members_of(record: Record, versions: Callable[[str], Iterable[Record]]) -> M
 
     This is the only definition of a save's members: all that can be reached by following partners.
     """
-    saved_at = record.life.published_at
+    saved_at = record.attrs.published_at
 
     def find(name: str, root: bytes) -> Record | None:
         fitting = (file for file in versions(name) if file.root.startswith(root) and not file.withdrawn)
         # The same bytes may have been in several saves.
-        return min(fitting, key=lambda file: abs(file.life.published_at - saved_at), default=None)
+        return min(fitting, key=lambda file: abs(file.attrs.published_at - saved_at), default=None)
 
     return _follow(record.name, record, partners_of, find)
 
@@ -231,4 +232,4 @@ def _is_ahead(record: Record, root: bytes, of_partner: Sequence[Record] | None) 
     if best.root.startswith(root):
         return False
     # The end of a name may follow a later save of its successor, so for an end any version of that will do.
-    return not record.withdrawn and best.life.published_at <= record.life.published_at
+    return not record.withdrawn and best.attrs.published_at <= record.attrs.published_at

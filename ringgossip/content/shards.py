@@ -75,7 +75,7 @@ def shard_names(index: str, count: int) -> list[str]:
 def partners_by_index(record: Record, versions: Callable[[str], list[Record]]) -> dict[str, bytes]:
     """Turn what 0.6.0 states of a shard or an index into partners. `versions` are those of its author."""
     name = index_of(record.name) or record.name
-    indexes = [index for index in versions(name) if save_of(index) is not None and not index.life.partners]
+    indexes = [index for index in versions(name) if save_of(index) is not None and not index.attrs.partners]
     if not indexes or indexes[0] != versions(name)[0]:
         return {}
     for index in [record] if name == record.name else indexes:
@@ -96,7 +96,7 @@ def shards_of(index: Record, versions: Callable[[str], Iterable[Record]]) -> lis
 
     def distance(shard: Record) -> tuple[bool, int]:
         """A save publishes its shards just before their index, so the first combination usually fits."""
-        delay = shard.life.published_at - index.life.published_at
+        delay = shard.attrs.published_at - index.attrs.published_at
         return delay > 0, abs(delay)
 
     candidates = [sorted(versions(name), key=distance) for name in shard_names(index.name, save.shards)]

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ringgossip.config.settings import MAX_SIDECARS, SIDECAR_SUFFIX
-from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
 from ringgossip.errors import ArtifactRefused
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import MAX_VERSIONS
@@ -71,7 +71,7 @@ def bundle_metadata(record: Record, *, are_listed: bool = False) -> dict[str, Sc
     return {**record.metadata, _OF: record.root[:12].hex() + (_ALSO_LISTED if are_listed else "")}
 
 
-def bundle_life(bundle: Life, subject: Life) -> Life:
+def bundle_attrs(bundle: VersionAttributes, subject: VersionAttributes) -> VersionAttributes:
     """Return `bundle` with the retention terms of its file.
 
     Holders keep twice as many versions, because sidecars that are written one after the other make two.

@@ -165,7 +165,7 @@ class Steps:
             return True
         if (job := self.successor_of_ended(step)) is not None:
             # What ended before there was a later step was set aside. The next attempt must not complete it.
-            is_rotated = record.withdrawn or record.life.published_at < job.time[0]
+            is_rotated = record.withdrawn or record.attrs.published_at < job.time[0]
             if is_rotated or record not in step.files:
                 return is_rotated and job.shape <= _shape(filter(has, [*step.files, *step.ended]))
         return not step.is_partial and all(map(has, step.saved))
@@ -210,7 +210,7 @@ class Steps:
             saved=counting,
             ended=[record for record in records if record.name not in names],
             shape=_shape(counting),
-            time=min(((file.life.published_at, file.life.saved_at) for file in files), default=(0, 0)),
+            time=min(((file.attrs.published_at, file.attrs.saved_at) for file in files), default=(0, 0)),
             is_joint=_is_joint(saved),
         )
 
@@ -254,14 +254,14 @@ def _without_additions(files: list[Record]) -> set[Record]:
     """
 
     def publication(file: Record) -> tuple[int, str]:
-        return file.life.published_at, file.origin
+        return file.attrs.published_at, file.origin
 
     saved: set[Record] = set()
     patterns: set[str] = set()
-    published_at = min((file.life.published_at for file in files), default=0)  # of the last that counts
+    published_at = min((file.attrs.published_at for file in files), default=0)  # of the last that counts
     for (at, _), group in groupby(sorted(files, key=publication), publication):
         together = list(group)
-        delay = min(file.life.saved_at for file in together) - published_at
+        delay = min(file.attrs.saved_at for file in together) - published_at
         is_alike = not patterns.isdisjoint(_shape(together))
         if delay <= (SAME_STEP if is_alike else _TOO_SOON_TO_REACT):
             saved.update(together)
@@ -275,7 +275,7 @@ def _is_a_run(folder: str, files: list[Record]) -> bool:
     times: dict[str, dict[str, list[int]]] = {}  # by pattern and author
     inner: dict[str, list[Record]] = {}
     for file in files:
-        times.setdefault(pattern_of(file.name), {}).setdefault(file.origin, []).append(file.life.saved_at)
+        times.setdefault(pattern_of(file.name), {}).setdefault(file.origin, []).append(file.attrs.saved_at)
         below = numbered_folders(file.name.removeprefix(folder))
         inner.setdefault(below[0] if below else "", []).append(file)
     if any(max(own) - min(own) > SAME_STEP for authors in times.values() for own in authors.values()):
@@ -283,7 +283,7 @@ def _is_a_run(folder: str, files: list[Record]) -> bool:
     # A step may have joint folders in it too: `model_0/` and `optimizer_0/`. But they are sent together.
     joint = {pattern_of(below) for below, together in inner.items() if _is_joint(together)}
     departures = {
-        (pattern_of(below), min(file.life.published_at for file in inner[below])) for below in inner
+        (pattern_of(below), min(file.attrs.published_at for file in inner[below])) for below in inner
     }
     counts = Counter(pattern for pattern, _ in departures)
     return (len(joint) == 1 and "" not in joint) or any(counts[pattern] > 1 for pattern in joint)

@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple
 from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import folders_above, pattern_of
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED, MAX_SAVE_FILES, is_committed
 from ringgossip.content.steps import Step
 from ringgossip.folders.endings import Replaced, end_of, is_protected
@@ -212,7 +212,7 @@ class Commits:
         # If `committed` lacks the file, or no commit made the record, the record says which file was sent.
         lacks_entry = (last is None and name not in self._seen) or self._is_inherited(name, file)
         if record is not None and (lacks_entry or not is_committed(record)):
-            sizes_and_mtimes.add((record.size, record.life.modified_ns))
+            sizes_and_mtimes.add((record.size, record.attrs.modified_ns))
         is_known = (file.signature.size, file.modified_ns) in sizes_and_mtimes
         is_overridden = last is None and record is not None and _was_rolled_back(file, record)
         if (is_known or is_overridden) and not self.is_deleted(name):
@@ -265,9 +265,9 @@ class Commits:
         if record is None:
             return True
         if unlisted := self._query.unlisted(record):
-            # "Cut off" means ended by another author. With `life.newest`, a retention rule allowed that.
+            # "Cut off" means ended by another author. With `attrs.newest`, a retention rule allowed that.
             is_taken_for_gone = self._query.is_cut_off(record) and not (
-                record.withdrawn or record.life.newest
+                record.withdrawn or record.attrs.newest
             )
             return unlisted is Unlisted.RETIRED or is_taken_for_gone
         return not self._query.holds(record) and self._query.is_lost(record)
@@ -375,11 +375,11 @@ class Commits:
         staying = (name for name in names if name not in commit.files and name not in commit.deleted)
         return [name for name in staying if overlaps(commit.scope, name)]
 
-    def in_the_way(self, commit: Commit) -> list[tuple[Record, Life]]:
+    def in_the_way(self, commit: Commit) -> list[tuple[Record, VersionAttributes]]:
         """Return the deleted names that must end first, because a file has become a folder or the reverse.
 
         For example, the file `last` and the file `last/model.pt` cannot both be listed. Each record comes
-        with the `Life` to sign in its withdrawal.
+        with the `VersionAttributes` to sign in its withdrawal.
         """
         # Give every path a slash, so that the file `last` equals the folder `last/`.
         paths = {name.removesuffix("/") + "/" for name in commit.files}
@@ -414,13 +414,13 @@ class Commits:
         sent.signed_at = sent.moved_at = now
         records = filter(None, map(self.listed, commit.files))
         # A name is new if this is its first version after `since`: the sequence at which it last ended, or 0.
-        added = {record.name for record in records if record.sequence == record.life.since + 1}
+        added = {record.name for record in records if record.sequence == record.attrs.since + 1}
         self._only_here = self._only_here.difference(commit.files) | added
         patterns = set(map(pattern_of, added))
         otherwise = Replaced.BY_OTHER_NAMES if added else Replaced.BY_NOTHING
         for record in filter(None, map(self.listed, sorted(commit.deleted))):
             how = Replaced.BY_PATTERN if pattern_of(record.name) in patterns else otherwise
-            sent.deleted[record.name] = record.life.published_at, how
+            sent.deleted[record.name] = record.attrs.published_at, how
 
     def postponed(self, commit: Commit) -> None:
         """Let a commit that could not be signed yet become due again."""
@@ -474,8 +474,8 @@ class Commits:
         """Return our listed versions of the committed files in a scope."""
         return list(filter(None, (self.listed(name) for name in self.committed if overlaps(scope, name))))
 
-    def poll_ends(self) -> list[tuple[Record, Life]]:
-        """Return the records of the deleted names to end now, each with the `Life` to sign in its withdrawal.
+    def poll_ends(self) -> list[tuple[Record, VersionAttributes]]:
+        """Return the records of the deleted names to withdraw now, each with the attributes to sign.
 
         A name is returned again until its end is signed. This also forgets the deletions that are done or no
         longer apply, and the finished scopes. The latest of those stays, because `status` reports it.
@@ -486,7 +486,7 @@ class Commits:
             del self.sent[scope]
         return ends
 
-    def _poll_scope(self, scope: str, sent: Sent) -> Iterator[tuple[Record, Life]]:
+    def _poll_scope(self, scope: str, sent: Sent) -> Iterator[tuple[Record, VersionAttributes]]:
         """Yield the ends that are due in one scope, and forget deletions that are done or no longer apply.
 
         A deleted name ends once the scope's last commit has arrived, or at once if it never reached another
@@ -499,12 +499,12 @@ class Commits:
         # are the commit's files or, if the commit only deletes, the files that remain in the scope.
         staying = list(filter(None, map(self.listed, sent.names))) or self.records_in(scope)
         # A record has room to name only a few, so take the latest and largest.
-        successors = nlargest(MAX_NAMED, staying, key=lambda record: (record.life.published_at, record.size))
+        successors = nlargest(MAX_NAMED, staying, key=lambda record: (record.attrs.published_at, record.size))
         for name in names:
             published_at, how = sent.deleted[name]
             record = self.listed(name)
             # It has ended, was published again, or is now pinned or offloaded.
-            if record is None or record.life.published_at != published_at or self._is_protected(name):
+            if record is None or record.attrs.published_at != published_at or self._is_protected(name):
                 del sent.deleted[name]
                 self._only_here.discard(name)
             elif successors and not self._awaits_other_machines(record, successors):
@@ -603,15 +603,15 @@ class Commits:
         commit now would replace the newer file with an older one.
         """
         ours = filter(None, map(self._record, commit.files))
-        later = (record for record in ours if record.life.published_at > commit.made_at)
-        return any(record.life.modified_ns > commit.files[record.name].modified_ns for record in later)
+        later = (record for record in ours if record.attrs.published_at > commit.made_at)
+        return any(record.attrs.modified_ns > commit.files[record.name].modified_ns for record in later)
 
 
 def _is_file_of(record: Record, file: FileState) -> bool:
     """Return whether a record describes this file, judging by size and mtime."""
     # A symlink is published with a relative target, so its size may differ from the record's.
     size_matches = record.size == file.signature.size or bool(file.link_to)
-    return size_matches and record.life.modified_ns == file.modified_ns
+    return size_matches and record.attrs.modified_ns == file.modified_ns
 
 
 def _was_rolled_back(file: FileState, record: Record) -> bool:
@@ -621,7 +621,8 @@ def _was_rolled_back(file: FileState, record: Record) -> bool:
     first commit must not send it again.
     """
     return (
-        is_rollback(record) and max(file.signature.ctime, file.modified_ns) < 10**6 * record.life.published_at
+        is_rollback(record)
+        and max(file.signature.ctime, file.modified_ns) < 10**6 * record.attrs.published_at
     )
 
 

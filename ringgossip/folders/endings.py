@@ -10,7 +10,7 @@ from enum import Enum, auto
 from posixpath import dirname, join
 
 from ringgossip.content.order import mirror_series
-from ringgossip.content.record import Life, Record, series_id
+from ringgossip.content.record import Record, VersionAttributes, series_id
 from ringgossip.content.saves import SavedFile, pack_successors
 from ringgossip.protocol.peer.queries import Queries
 
@@ -23,8 +23,8 @@ class Replaced(Enum):
     BY_NOTHING = auto()  # The deletion may be a mistake, so the copies must outlast later deletions.
 
 
-def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> Life:
-    """Return the `Life` (retention fields) for the record that ends a deleted file's name.
+def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> VersionAttributes:
+    """Return the `VersionAttributes` (retention fields) for the record that ends a deleted file's name.
 
     `record` is the file's last version. `successors` replace it; `BY_OTHER_NAMES` needs at least one.
 
@@ -48,7 +48,9 @@ def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> Life:
             folder = old if old == new else ""
             series = mirror_series(record.kind, join(folder, "\0"))
     packed_successors = pack_successors(record.name, map(SavedFile.of, successors))
-    return Life(expired=True, series=series, parts=record.life.parts, partners=packed_successors)
+    return VersionAttributes(
+        expired=True, series=series, parts=record.attrs.parts, partners=packed_successors
+    )
 
 
 def is_protected(query: Queries, record: Record) -> bool:
@@ -57,8 +59,8 @@ def is_protected(query: Queries, record: Record) -> bool:
     It stays if its author or this node has pinned it. It also stays if this version, or an earlier one
     (`is_exempt`), was *offloaded*: deleted on purpose from its author's disk, for other nodes to keep.
     """
-    life = record.life
-    return life.pinned or life.offloaded or life.is_exempt or query.is_pinned(record.key)
+    attrs = record.attrs
+    return attrs.pinned or attrs.offloaded or attrs.is_exempt or query.is_pinned(record.key)
 
 
 def is_abandoned(query: Queries, record: Record, now: float) -> bool:

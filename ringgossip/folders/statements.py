@@ -113,7 +113,9 @@ class SaveStatements:
         It may be if the latest version of its name is another author's, or has a later mtime.
         """
         known = self._core.query.latest(self._kind, name)
-        return known is not None and (known.origin != self._core.name or known.life.modified_ns > modified_ns)
+        return known is not None and (
+            known.origin != self._core.name or known.attrs.modified_ns > modified_ns
+        )
 
     def _gets_a_version(self, file: SavedFile, is_overwritten: bool) -> bool:
         """Return whether publishing this file will create a new version.
@@ -124,7 +126,7 @@ class SaveStatements:
         known = self._core.query.record(ArtifactKey(self._kind, self._core.name, file.name))
         if not self._core.query.may_publish(self._kind, file.name):
             return False
-        if known is None or known.life.expired:
+        if known is None or known.attrs.expired:
             return True
         if known.root != file.root:
             return not was_rolled_back(known, file.root)

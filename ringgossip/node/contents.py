@@ -57,8 +57,8 @@ class Contents:
 
     def published_at(self, record: Record) -> int:
         """Return when a version was published, in Unix seconds; for older releases, our copy's mtime."""
-        if record.life.published_at:
-            return record.life.published_at // 1000
+        if record.attrs.published_at:
+            return record.attrs.published_at // 1000
         signature = None if record.is_folder else self._engine.store.signature_of(record)
         return self._started if signature is None else signature.mtime // 10**9
 

@@ -55,7 +55,7 @@ class _Contents(NamedTuple):
 
 
 def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
-    """Return `Life.parts` and `Life.file_names` of a save, or raise `Stump`. Blocks."""
+    """Return the attributes `parts` and `file_names` of a save, or raise `Stump`. Blocks."""
     if expected.name.endswith("/"):
         try:
             files = {entry.path: state for entry, state in scan(source) if entry.is_file}
@@ -104,7 +104,7 @@ def _check_folder(
     before = expected.predecessor
     if before is None:
         return parts
-    if expected.is_next_run and lacks_parts(before.life.parts, of=parts):
+    if expected.is_next_run and lacks_parts(before.attrs.parts, of=parts):
         return parts  # It saves other files, such as an adapter instead of the model.
     size = sum(state.st_size for state in files.values())
     has_last_file = has_data.get(expected.last_file, False)
@@ -117,11 +117,11 @@ def _check_folder(
     if largest is not None and _is_linked_since(top, largest.st_mtime_ns):
         return parts  # A program moves its link after the save. The earlier target has a name of its own.
     # If some files are still those of the last version, the user has removed the others.
-    is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
+    is_saved_anew = all(state.st_mtime_ns > before.attrs.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, size, before):
         raise _stump(top, expected, f"lacks files that version {before.sequence} had")
     # A version from 0.5.0 has no parts, so only its size shows what is missing.
-    is_comparable = parts and not before.life.parts and not expected.is_next_run
+    is_comparable = parts and not before.attrs.parts and not expected.is_next_run
     if is_saved_anew and is_comparable and not has_data.get(expected.last_file):
         listing = Listing((Entry(path, state.st_size) for path, state in files.items()), before.chunk_size)
         if listing.size < BULK * before.size:

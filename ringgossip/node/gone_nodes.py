@@ -121,7 +121,7 @@ class GoneNodes:
             overdue = [
                 record
                 for record in self._retirable(rule.seconds)
-                if record.kind == rule.kind and fits(record.name, rule.match) and not record.life.lifetime
+                if record.kind == rule.kind and fits(record.name, rule.match) and not record.attrs.lifetime
             ]
             if overdue:
                 text = f"`retention:` binds only authors, so it does not end {_amount(overdue)}"

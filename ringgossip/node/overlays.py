@@ -15,7 +15,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import Poll
 from ringgossip.problems import Problem, problem
-from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.stored_files import StoredFile
 
 INTERVAL = 10.0
 OVERWRITTEN_SECONDS = 30.0  # A shared folder normally publishes the next version sooner.
@@ -26,9 +26,9 @@ class OverlayWatch:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._places: dict[Record, Place] = {}
-        for record, place in engine.store.overlays.survey().items():
-            if place.source is not None:
+        self._stored_files: dict[Record, StoredFile] = {}
+        for record, stored in engine.store.overlays.survey().items():
+            if stored.source is not None:
                 self._allow(record)  # The first version after a restart comes before any holder is known.
 
     @property
@@ -48,23 +48,23 @@ class OverlayWatch:
         engine = self._engine
         poll = Poll(INTERVAL, max_factor=2)
         while True:
-            await poll.wait(has_work=bool(self._places))
+            await poll.wait(has_work=bool(self._stored_files))
             with suppress(OperationFailed):  # Disk errors are reported elsewhere.
-                self._places = await engine.pools.chores.call(engine.store.overlays.survey)
-                for record, place in self._places.items():
-                    await self._check(record, place)
+                self._stored_files = await engine.pools.chores.call(engine.store.overlays.survey)
+                for record, stored in self._stored_files.items():
+                    await self._check(record, stored)
 
-    async def _check(self, record: Record, place: Place) -> None:
+    async def _check(self, record: Record, stored: StoredFile) -> None:
         engine, store, now = self._engine, self._engine.store, trio.current_time()
-        if place.source is not None and record in place.predecessors:
+        if stored.source is not None and record in stored.predecessors:
             # Its file was replaced or rewritten, and our descriptor may be all that keeps the space in use.
             engine.perform(engine.core.source_deleted(record, now))
-        if place.source is not None and engine.core.query.is_pulled(record.root):
+        if stored.source is not None and engine.core.query.is_pulled(record.root):
             self._allow(record)  # A receiver may be a version behind at every check.
         if not engine.core.query.may_be_overlay(record, self._uploads, now):
             return
         self._allow(record)
-        if place.source is not None or engine.core.query.is_pulled(record.root):
+        if stored.source is not None or engine.core.query.is_pulled(record.root):
             return
 
         def shed() -> None:
@@ -82,8 +82,8 @@ class OverlayWatch:
         query = self._engine.core.query
         stuck = [
             record
-            for record, place in self._places.items()
-            if monotonic() >= place.overwritten_at + OVERWRITTEN_SECONDS
+            for record, stored in self._stored_files.items()
+            if monotonic() >= stored.overwritten_at + OVERWRITTEN_SECONDS
             if query.visible(record.key) == record and not query.is_unlisted(record.key)
             if not query.other_holders(record)
         ]

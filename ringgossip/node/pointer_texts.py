@@ -19,7 +19,7 @@ def with_named_path(prepared: Prepared, mirror: Path, source: Path, known: Recor
     """Add the statement to a mirror's file, if it is such a pointer. `known` is our last record. Blocks."""
     if not is_pointer_name(prepared.name) or prepared.size > MAX_POINTER_BYTES:
         return prepared
-    if known is not None and known.root == prepared.root and (named_path(known) or known.life.partners):
+    if known is not None and known.root == prepared.root and (named_path(known) or known.attrs.partners):
         path = named_path(known)  # Other metadata would make a new version, which is of no save.
     else:
         path = _read(mirror, prepared.name, source)

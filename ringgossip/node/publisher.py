@@ -21,7 +21,7 @@ from ringgossip._base.text import names_text, quoted
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.order import mirror_series
-from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
 from ringgossip.content.saves import SavedFile
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
@@ -67,7 +67,7 @@ class Publication:
     is_undated: bool = False  # see `Draft.is_undated`
     follows_ns: int | None = None  # see `Draft.follows_ns`
     restores: bool = False  # bring back the expired version of this file, pinned
-    offloaded: bool = False  # see `Life.offloaded`
+    offloaded: bool = False  # see `VersionAttributes.offloaded`
     is_temporary: bool = False  # The store takes `source` over: see `Publishing.take_over`.
     # Refuse a source with another mtime or size: only this state is finished, or described by `metadata`.
     modified_ns: int | None = None
@@ -413,8 +413,8 @@ class Publisher:
         content = (one.size, one.chunk_size, one.root, {**one.metadata, **stated.label})
         at = what.left_at if at is None else at
         versions = what.versions or stated.versions or 1
-        life = Life(modified_ns=one.modified_ns, versions=versions, lifetime=what.lifetime)
-        life = life._replace(
+        attrs = VersionAttributes(modified_ns=one.modified_ns, versions=versions, lifetime=what.lifetime)
+        attrs = attrs._replace(
             published_at=0 if at is None else int(1000 * self._engine.core.query.wall(at)),
             preexisting=what.preexisting,
             one_version=what.versions == 1,
@@ -425,19 +425,19 @@ class Publisher:
         )
         # Also if a command publishes the file, as it does to override a refusal.
         shared = (share.folder / one.name for share in self._engine.config.share if share.kind == one.kind)
-        life = life._replace(undoable=what.inside is not None or what.source in shared)
+        attrs = attrs._replace(undoable=what.inside is not None or what.source in shared)
         mirrors = (share for share in self._engine.config.share if share.mirror and share.kind == one.kind)
         # Another entry may share the rest of a mirror's folder.
         mirrors = (share for share in mirrors if one.name.endswith("/") or fits(one.name, share.match))
         if not what.offloaded and any(what.source == share.folder / one.name for share in mirrors):
-            life = life._replace(series=mirror_series(one.kind, one.name))
+            attrs = attrs._replace(series=mirror_series(one.kind, one.name))
         draft = Draft(
             ticket,
             one.kind,
             one.name,
             *content,
             revive=what.revive or stated.revives,
-            life=life,
+            attrs=attrs,
             begun_again=one.begun_again,
             restores=what.restores,
             files=one.files,

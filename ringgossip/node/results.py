@@ -285,9 +285,9 @@ def _terms_to_json(core: "PeerCore", record: Record) -> dict[str, Any]:
     return {
         "sidecars": core.query.sidecars(record)[0] is not None,
         "expires_at": record.expires_at or None,
-        "pinned": record.life.pinned,
+        "pinned": record.attrs.pinned,
         "pinned_here": core.query.is_pinned(record.key),
-        "keep_versions": record.life.versions,
+        "keep_versions": record.attrs.versions,
         "older_versions": sum(
             one.sequence < record.sequence for one in core.query.claimed_versions(record.key)
         ),

@@ -18,13 +18,13 @@ _SEQUENCE: Final = re.compile(r"@[0-9]+\Z")
 def unindexed_last_copies(engine: Engine) -> list[str]:
     """Return their paths, relative to replicas/."""
     replicas = engine.store.data / "replicas"
-    strays = [stray for stray in engine.store.stray_paths() if not stray.name.endswith(_JOURNALS)]
-    if engine.closed or not strays:
+    unindexed = [stray for stray in engine.store.stray_paths() if not stray.name.endswith(_JOURNALS)]
+    if engine.closed or not unindexed:
         return []
     authors = {(record.kind, record.origin) for record in engine.core.query.records()}
     return sorted(
         stray.text
-        for stray in strays
+        for stray in unindexed
         if _may_be_last_copy(engine, stray, authors) and exists(replicas / stray.text)
     )
 

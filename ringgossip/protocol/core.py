@@ -69,7 +69,7 @@ from ringgossip.content.archive import ArchiveStore, Entry
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
+from ringgossip.content.record import NO_ATTRS, ArtifactKey, Record, VersionAttributes
 from ringgossip.events import Event
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.jobs import Job
@@ -871,8 +871,9 @@ class Draft:
     metadata: Mapping[str, str | int | float | bool | None]
     withdrawn: bool = False  # a withdrawal, with no content
     revive: bool = True  # republish a withdrawn artifact even if its content is unchanged
-    life: Life = NO_LIFE  # `published_at` defaults to the current time
-    # An amendment: changes only the terms in `life`, and keeps the newest version's content, times and stamp.
+    attrs: VersionAttributes = NO_ATTRS  # `published_at` defaults to the current time
+    # An amendment: changes only the terms in `attrs`, and keeps the newest version's content, times and
+    # stamp.
     amends: bool = False
     begun_again: bool = False  # a database that has none of the sampled games of our last version
     restores: bool = False  # Bring back our expired version, pinned; refused if the content is another.

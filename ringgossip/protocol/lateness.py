@@ -165,7 +165,7 @@ def _may_be_kept_state(sequence: int, newest: Record) -> bool:
     """
     if not KINDS[newest.kind].has_games:
         return True  # The record of a log does not show its history.
-    return sequence < epoch_start(newest) or newest.life.deleted_games > 0
+    return sequence < epoch_start(newest) or newest.attrs.deleted_games > 0
 
 
 def refused_for_room(context: Context) -> Iterator[Record]:

@@ -16,7 +16,7 @@ from ringgossip.protocol.replicas.removal.eviction import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import DISK, Kernel
-from ringgossip.simulation.net.links import Body, End, Links
+from ringgossip.simulation.net.links import Body, LinkEnd, Links
 from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.specs import are_alike
 from ringgossip.wire.messages import NoChunks, Records, SharedPath
@@ -317,21 +317,21 @@ class Bodies:
 
     _store: DiskEffects
     _links: Links
-    _ends: dict[PeerId, list[End]]
+    _ends: dict[PeerId, list[LinkEnd]]
     _core: Callable[[], PeerCore]
 
     def __post_init__(self) -> None:
         # Incoming chunk bodies that the core has accepted, each with the link that carries it.
-        self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}
+        self._accepted: dict[_Key, tuple[AcceptBody, LinkEnd | None]] = {}
         # Outgoing chunk bodies that are not sent yet, each with its length in bytes and its link.
-        self._granted: dict[_Key, tuple[int, End | None]] = {}
+        self._granted: dict[_Key, tuple[int, LinkEnd | None]] = {}
 
     def forget_all(self) -> None:
         """Forget all transfers, because the process has died."""
         self._accepted.clear()
         self._granted.clear()
 
-    def forget(self, end: End) -> None:
+    def forget(self, end: LinkEnd) -> None:
         """Forget the transfers on a closed link. Other links to the same peer are unaffected."""
         self._accepted = {key: body for key, body in self._accepted.items() if body[1] is not end}
         self._granted = {key: body for key, body in self._granted.items() if body[1] is not end}
@@ -340,7 +340,7 @@ class Bodies:
         """Return the lengths of the bodies that were granted to a peer but are not sent yet."""
         return [length for key, (length, _) in self._granted.items() if key[0] == peer]
 
-    def _link_to(self, peer: PeerId) -> End | None:
+    def _link_to(self, peer: PeerId) -> LinkEnd | None:
         ends = self._ends.get(peer)
         return ends[-1] if ends else None
 
@@ -350,13 +350,13 @@ class Bodies:
         """Record that the core accepts this body."""
         self._accepted[effect.peer, effect.request, effect.index] = effect, self._link_to(effect.peer)
 
-    def begins(self, end: End, peer: PeerId, body: Body, now: float) -> list[Effect]:
+    def begins(self, end: LinkEnd, peer: PeerId, body: Body, now: float) -> list[Effect]:
         """Handle the first piece of an incoming body."""
         if end not in self._ends.get(peer, ()):
             return []
         return self._core().body_arrives(peer, body.request, body.index, body.length, now)
 
-    def ends(self, end: End, peer: PeerId, body: Body, now: float) -> list[Effect]:
+    def ends(self, end: LinkEnd, peer: PeerId, body: Body, now: float) -> list[Effect]:
         """Handle the last piece of an incoming body: verify its hash, then write it."""
         accepted, _ = self._accepted.pop((peer, body.request, body.index), (None, None))
         if accepted is None or end not in self._ends.get(peer, ()):
@@ -396,7 +396,7 @@ class Bodies:
         times = self._store.disk.times
         self._store.later(times.read + times.transfer(effect.length), self._was_read, effect, end)
 
-    def _was_read(self, effect: SendChunk, end: End | None, now: float) -> list[Effect]:
+    def _was_read(self, effect: SendChunk, end: LinkEnd | None, now: float) -> list[Effect]:
         disk, key = self._store.disk, (effect.peer, effect.request, effect.index)
         if end is None or key not in self._granted or end not in self._ends.get(effect.peer, ()):
             return []
@@ -452,7 +452,7 @@ class Bodies:
         seconds = self._store.disk.times.read * len(effect.pages)
         self._store.later(seconds, self._pages_read, effect, self._link_to(effect.peer))
 
-    def _pages_read(self, effect: SendPages, end: End | None, now: float) -> list[Effect]:
+    def _pages_read(self, effect: SendPages, end: LinkEnd | None, now: float) -> list[Effect]:
         if end is None or self._link_to(effect.peer) is not end:
             return []
         manifest = self._store.disk.manifests.get(effect.root)

@@ -44,7 +44,7 @@ from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, Change, DiskEffects
 from ringgossip.simulation.kernel import ALARM, EVENT, OTHER, STREAM, Clock, Kernel
 from ringgossip.simulation.kernel import DATAGRAM as DATAGRAM_EVENT
-from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, End, Links, Packet, Presence, Wire
+from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, LinkEnd, Links, Packet, Presence, Wire
 from ringgossip.simulation.net.network import Network
 from ringgossip.simulation.signer import FakeSigner
 from ringgossip.wire.codec import UnknownMessage, decode
@@ -131,7 +131,7 @@ class Node:
         self._booted_at = self._ran = 0.0
         self._wakes = 0
         self._woken_at = -1.0
-        self._current: dict[PeerId, list[End]] = {}
+        self._current: dict[PeerId, list[LinkEnd]] = {}
         self.disk_effects = DiskEffects(
             index,
             self.kernel,
@@ -364,12 +364,12 @@ class Node:
         if self.core is not None:
             self.give(STREAM, 2, self.core.dial_failed, address, expected, reason)
 
-    def on_link_opened(self, end: End, address: Address, dialled: bool) -> None:
+    def on_link_opened(self, end: LinkEnd, address: Address, dialled: bool) -> None:
         if self.core is None or end.peer is None:
             return
         self.give(STREAM, 3, self._opened, end, address, dialled)
 
-    def _opened(self, end: End, address: Address, dialled: bool, now: float) -> list[Effect]:
+    def _opened(self, end: LinkEnd, address: Address, dialled: bool, now: float) -> list[Effect]:
         core, peer = self.core, end.peer
         assert core is not None and peer is not None
         if not end.open:
@@ -379,11 +379,11 @@ class Node:
         core.link_measured(peer.peer_id, end.out.rtt(), now)
         return effects
 
-    def backlog(self, end: End) -> int:
+    def backlog(self, end: LinkEnd) -> int:
         """Return how many bytes the remote peer has requested that are not sent yet."""
         return 0 if self.core is None or end.peer is None else self.core.query.backlog(end.peer.peer_id)
 
-    def on_link_message(self, end: End, carried: Any, size: int) -> None:
+    def on_link_message(self, end: LinkEnd, carried: Any, size: int) -> None:
         if self.core is None or end.peer is None:
             return
         peer = end.peer.peer_id
@@ -398,46 +398,46 @@ class Node:
         # Fast path for nearly all messages; equivalent to `_step`.
         self._perform(STREAM, detail, self.core.receive(message, peer, LinkId(end.number), kernel.now))
 
-    def _heard(self, end: End, peer: PeerId, message: Message, now: float) -> list[Effect]:
+    def _heard(self, end: LinkEnd, peer: PeerId, message: Message, now: float) -> list[Effect]:
         if not self.uses(peer, end):
             return []  # the link closed or broke while this message was queued
         return self._running().receive(message, peer, LinkId(end.number), now)
 
-    def on_link_broken(self, end: End, reason: str) -> None:
+    def on_link_broken(self, end: LinkEnd, reason: str) -> None:
         if self.core is not None and end.peer is not None:
             self.give(STREAM, 4, self._broken, end, end.peer.peer_id, reason)
 
-    def _broken(self, end: End, peer: PeerId, reason: str, now: float) -> list[Effect]:
+    def _broken(self, end: LinkEnd, peer: PeerId, reason: str, now: float) -> list[Effect]:
         if not self.uses(peer, end):
             return []
         self._forget_link(peer, end)
         return self._running().link_broken(LinkId(end.number), reason, now)
 
-    def uses(self, peer: PeerId, end: End) -> bool:
+    def uses(self, peer: PeerId, end: LinkEnd) -> bool:
         """Return whether the core considers this link open."""
         return end in self._current.get(peer, ())
 
-    def _forget_link(self, peer: PeerId, end: End) -> None:
+    def _forget_link(self, peer: PeerId, end: LinkEnd) -> None:
         ends = self._current[peer]
         ends.remove(end)
         if not ends:
             del self._current[peer]
         self.bodies.forget(end)
 
-    def link_to(self, peer: PeerId) -> End | None:
+    def link_to(self, peer: PeerId) -> LinkEnd | None:
         """Return the most recently opened link to a peer that is still open."""
         ends = self._current.get(peer)
         return ends[-1] if ends else None
 
-    def on_body_first(self, end: End, body: Body) -> None:
+    def on_body_first(self, end: LinkEnd, body: Body) -> None:
         if self.core is not None and end.peer is not None:
             self.give(STREAM, 5, self.bodies.begins, end, end.peer.peer_id, body)
 
-    def on_body_last(self, end: End, body: Body) -> None:
+    def on_body_last(self, end: LinkEnd, body: Body) -> None:
         if self.core is not None and end.peer is not None:
             self.give(STREAM, 6, self.bodies.ends, end, end.peer.peer_id, body)
 
-    def on_body_sent(self, end: End, body: Body) -> None:
+    def on_body_sent(self, end: LinkEnd, body: Body) -> None:
         if self.core is not None and end.peer is not None:
             self.give(STREAM, 7, self.bodies.sent, end.peer.peer_id, body)
 

@@ -47,8 +47,8 @@ from ringgossip.storage.files.disk import (
     store_error,
 )
 from ringgossip.storage.files.openers import is_on_volume
-from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
+from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.fresh import is_fresh, read_base, read_fresh
 from ringgossip.storage.holdings.table import is_database
@@ -76,10 +76,10 @@ from ringgossip.storage.snapshots.helper import SnapshotHelper, is_large
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.snapshots.samples import Sample
-from ringgossip.storage.upkeep.adoption import Strays
-from ringgossip.storage.upkeep.probe import Facilities, probe
+from ringgossip.storage.upkeep.adoption import UnindexedFiles
+from ringgossip.storage.upkeep.probe import VolumeCapabilities, probe
 from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
-from ringgossip.storage.upkeep.usage import Stored, stored
+from ringgossip.storage.upkeep.usage import Stored, stored_bytes
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
 
@@ -115,7 +115,7 @@ class Store:
         self._lock = lock
         self._index = index
         self.snapshots = helper
-        volume = (probe(layout.partial) or Facilities()) if is_on_volume(layout.partial) else None
+        volume = (probe(layout.partial) or VolumeCapabilities()) if is_on_volume(layout.partial) else None
         hides_backups = volume is not None and volume.has_leases and not shared
         self._holdings = Holdings(
             layout=layout,
@@ -172,7 +172,7 @@ class Store:
             self.created_by = self._holdings.index.ask(tables.created_by)
             restore_hashed(self._holdings, self._spares)
             restore_links(self._holdings)
-            self._strays = Strays(self._holdings)
+            self._unindexed = UnindexedFiles(self._holdings)
             self._sources = Sources(self._holdings, self.restored.store)
             self._is_open = True
         except BaseException as problem:
@@ -214,9 +214,9 @@ class Store:
         self.take_room_requests = self._space.take_requests
         self.set_tight = self._holdings.files.set_tight
         self.note_shared = self._holdings.files.note_shared
-        self.may_adopt = self._strays.may_have
-        self.stray_keys = self._strays.keys
-        self.stray_paths = self._strays.paths
+        self.may_adopt = self._unindexed.may_have
+        self.stray_keys = self._unindexed.keys
+        self.stray_paths = self._unindexed.paths
 
     @classmethod
     def open(
@@ -441,15 +441,15 @@ class Store:
 
         The helper has to resume following a large database, and an overlay has to open its source.
         """
-        place = self._holdings.table.version(record)
-        return place is not None and place.kind is PlaceKind.SNAPSHOT and not is_large(place.size)
+        stored = self._holdings.table.version(record)
+        return stored is not None and stored.kind is StoredFileKind.SNAPSHOT and not is_large(stored.size)
 
     def serves(self, record: Record, path: Path, signature: Signature) -> bool:
         """Return whether this version is served from our clone, or from `path` with this signature."""
-        place = self._holdings.table.version(record)
-        if place is None or place.kind is PlaceKind.CLONE:
-            return place is not None
-        return place.kind is PlaceKind.USER and place.path == path and place.signature == signature
+        stored = self._holdings.table.version(record)
+        if stored is None or stored.kind is StoredFileKind.CLONE:
+            return stored is not None
+        return stored.kind is StoredFileKind.USER and stored.path == path and stored.signature == signature
 
     def read_chunk(self, root: bytes, index: int, into: memoryview | None = None) -> memoryview:
         """Return a verified chunk, read into `into` if given; that buffer must be large enough.
@@ -502,8 +502,8 @@ class Store:
         """
         for other in self._holdings.table.other_versions(root):
             if self._holdings.manifests.has_chunk(other, index, hash_):
-                for place in self._holdings.table.places(other):
-                    place.used_as_base = monotonic()
+                for stored in self._holdings.table.stored_files(other):
+                    stored.used_as_base = monotonic()
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
         spare = self._spares.find_chunk(self._holdings.table.keys_of(root), index, hash_)
@@ -515,24 +515,24 @@ class Store:
                 return self.read_chunk(root, index)
         return None
 
-    def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]:
+    def pages(self, root: bytes, stored_files: Iterable[tuple[int, int]]) -> list[bytes]:
         """Return manifest pages `(level, index)`; raises `ChunkMissing` when one is not here."""
-        wanted = list(places)
+        wanted = list(stored_files)
 
         def work(database: sqlite3.Connection) -> list[bytes | None]:
             return [manifests.page_of(database, root, level, index) for level, index in wanted]
 
         found = []
-        for place, page in zip(wanted, self._index.read(work), strict=True):
+        for stored, page in zip(wanted, self._index.read(work), strict=True):
             if page is None:
-                raise ChunkMissing(f"page {place} of the manifest is not here")
+                raise ChunkMissing(f"page {stored} of the manifest is not here")
             found.append(page)
         return found
 
-    def cached_pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes] | None:
+    def cached_pages(self, root: bytes, stored_files: Iterable[tuple[int, int]]) -> list[bytes] | None:
         """Like `pages`, but return None unless all are in memory. Never blocks."""
         manifest = self._holdings.manifests.cached(root)
-        found = [None if manifest is None else manifest.find_page(*place) for place in places]
+        found = [None if manifest is None else manifest.find_page(*stored) for stored in stored_files]
         pages = [page for page in found if page is not None]
         return pages if len(pages) == len(found) else None
 
@@ -623,10 +623,12 @@ class Store:
         With `evicted` (by the `keep` policy), a predecessor is deleted too, and no spare or delta base is
         kept.
         """
-        place = self._holdings.table.version(record)
+        stored = self._holdings.table.version(record)
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
-        received = place is not None and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        is_undo = place is not None and place.kind is PlaceKind.UNDO  # It lets us serve the same deltas.
+        received = stored is not None and stored.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+        is_undo = (
+            stored is not None and stored.kind is StoredFileKind.UNDO
+        )  # It lets us serve the same deltas.
         is_undo = is_undo and record.key not in self._spares.backups
         if superseded and (is_undo or (record.store == self.restored.store and not received)):
             self._holdings.copies.keep_previous(record, self._space.is_plenty())
@@ -663,83 +665,83 @@ class Store:
 
     def unsure(self) -> tuple[int, int]:
         """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
-        places = self._holdings.table.unsure()
-        return len(places), sum(place.size for place in places)
+        stored_files = self._holdings.table.unsure()
+        return len(stored_files), sum(stored.size for stored in stored_files)
 
     def is_intact(self, record: Record, binding: bool = True) -> bool:
         """Return whether our copy is there, verified and unchanged since; reads no data.
 
         An overlay counts only for a report that is not `binding`, since the user may change its file.
         """
-        place = self._holdings.table.version(record)
-        if place is not None and place.source is not None:
-            return not binding and not place.predecessors and not self._sources.is_deleted(record)
+        stored = self._holdings.table.version(record)
+        if stored is not None and stored.source is not None:
+            return not binding and not stored.predecessors and not self._sources.is_deleted(record)
         if binding and record == self.overlays.shedding:
             return False
-        return place is not None and self._holdings.reader.is_unchanged(place)
+        return stored is not None and self._holdings.reader.is_unchanged(stored)
 
     def verify(self, record: Record, budget: int) -> bool | None:
         """Return whether our copy may be handed to a program; hashes it if it was changed.
 
         None: `budget` bytes were not enough, call again. A user's own file only has to exist.
         """
-        place = self._holdings.table.version(record)
-        if place is None or place.kind is PlaceKind.USER:
-            return place is not None and not self._sources.is_deleted(record)
+        stored = self._holdings.table.version(record)
+        if stored is None or stored.kind is StoredFileKind.USER:
+            return stored is not None and not self._sources.is_deleted(record)
         try:
-            self._holdings.reader.verify(place, budget)
+            self._holdings.reader.verify(stored, budget)
         except StoreError:
             return False
-        if place.unsure:
+        if stored.unsure:
             return None
-        discard_abandoned_writes(self._holdings.copies.journals(record, place.path))
-        for name in self._holdings.links.names_of(record.key, place.path):
+        discard_abandoned_writes(self._holdings.copies.journals(record, stored.path))
+        for name in self._holdings.links.names_of(record.key, stored.path):
             discard_abandoned_writes(journals_of(name))
         return True
 
     def signature_of(self, record: Record) -> Signature | None:
         """Return our copy's signature as of its verification; None if it is unverified. Never blocks."""
-        place = self._holdings.table.version(record)
-        return None if place is None or place.unsure else place.signature
+        stored = self._holdings.table.version(record)
+        return None if stored is None or stored.unsure else stored.signature
 
     def is_users_file(self, record: Record) -> bool:
         """Return whether our copy is the user's own file, which we never delete. Never blocks."""
-        place = self._holdings.table.version(record)
-        return place is not None and place.kind is PlaceKind.USER
+        stored = self._holdings.table.version(record)
+        return stored is not None and stored.kind is StoredFileKind.USER
 
     def reopen(self, record: Record) -> None:
         """Have the next read open our copy by its path: an open descriptor outlives a replaced file."""
-        if (place := self._holdings.table.version(record)) is not None:
-            self._holdings.copies.files.reopen(place)
+        if (stored := self._holdings.table.version(record)) is not None:
+            self._holdings.copies.files.reopen(stored)
 
     def rehash(self, record: Record, start: int, budget: int) -> int | None:
         """Hash about `budget` bytes of our copy from chunk `start` on, even if it looks unchanged.
 
         Returns the chunk to continue with, None at the end. Raises `StoreError` if the copy is not intact.
         """
-        place = self._holdings.table.version(record)
-        if place is None or place.source is not None:
+        stored = self._holdings.table.version(record)
+        if stored is None or stored.source is not None:
             raise ChunkMissing("not here")
         buffer = memoryview(bytearray(record.chunk_size))
         count = chunk_count(record.size, record.chunk_size)
         end = min(count, start + max(1, budget // record.chunk_size))
-        self._holdings.reader.inspect(place)
+        self._holdings.reader.inspect(stored)
         for index in range(start, end):
             view = buffer[: chunk_length(index, record.size, record.chunk_size)]
-            self._holdings.reader.read_file(place, index, view)
+            self._holdings.reader.read_file(stored, index, view)
             if not self._holdings.reader.matches(record.root, index, view):
                 self._holdings.damage.lose(
-                    place, f"{place.path} was changed: chunk {index} is not what was signed"
+                    stored, f"{stored.path} was changed: chunk {index} is not what was signed"
                 )
-        self._holdings.reader.inspect(place)
+        self._holdings.reader.inspect(stored)
         return end if end < count else None
 
     def adopt(self, record: Record) -> Path | None:
         """Hash the unknown file (see `may_adopt`), and adopt it if it is this version; return its path."""
-        place = self._strays.adopt(record)
-        if place is not None and place.listing is not None:
-            point_symlink(self._layout, record, place)
-        return None if place is None else place.path
+        stored = self._unindexed.adopt(record)
+        if stored is not None and stored.listing is not None:
+            point_symlink(self._layout, record, stored)
+        return None if stored is None else stored.path
 
     def why_unwritable(self) -> str | None:
         """Probe the disk; return why the store cannot be written and what to do, or None if it can."""
@@ -781,7 +783,7 @@ class Store:
 
     def stored(self, is_backup: Callable[[Record], bool]) -> Stored:
         """Return the bytes that the store takes, by purpose. Never blocks."""
-        return stored(self._holdings, self._spares, is_backup)
+        return stored_bytes(self._holdings, self._spares, is_backup)
 
     def disk_use(self) -> DiskUse | None:
         """Return the disk usage, or None if unknown. Idle files count as free, since they can be evicted.
@@ -806,17 +808,17 @@ class Store:
         The replica of a growing file is also the path of the earlier versions with which it begins.
         Call `disclose` before the path leaves this peer.
         """
-        place = self._holdings.table.version(record)
-        if place is not None and place.kind is PlaceKind.PREFIX:
+        stored = self._holdings.table.version(record)
+        if stored is not None and stored.kind is StoredFileKind.PREFIX:
             newest = self._holdings.table.versions(record.key)[:1]
-            is_start = any(one.signature.inode == place.signature.inode for one in newest)
+            is_start = any(one.signature.inode == stored.signature.inode for one in newest)
             return self._layout.replica_path(*record.key) if is_start else None
-        return place.path if place is not None and place.own is None else None
+        return stored.path if stored is not None and stored.own is None else None
 
     def held_listing(self, record: Record) -> Listing | None:
         """Return the files of a folder's version, if it is stored. Never blocks."""
-        place = self._holdings.table.version(record)
-        return None if place is None else place.listing
+        stored = self._holdings.table.version(record)
+        return None if stored is None else stored.listing
 
     def disposable_copy(self, record: Record, file: Path) -> Path:
         """Return a copy of a version's file that programs may change. The next start deletes it."""
@@ -839,13 +841,17 @@ class Store:
         """
         if not is_database(record) or record.is_folder:
             return None
-        place = self._holdings.table.version(record)
-        if place is not None and place.kind in (PlaceKind.USER, PlaceKind.CLONE, PlaceKind.SNAPSHOT):
+        stored = self._holdings.table.version(record)
+        if stored is not None and stored.kind in (
+            StoredFileKind.USER,
+            StoredFileKind.CLONE,
+            StoredFileKind.SNAPSHOT,
+        ):
             return None
         if not is_file(self._layout.replica_path(*record.key)):
             return None
         if record.is_jsonl:
-            return None if place is None else self._layout.replica_path(*record.key)
+            return None if stored is None else self._layout.replica_path(*record.key)
         self.disclose(record.key)
         target = self._holdings.links.target(record.key)
         self._receiving.note_hashed(record)  # A new hard link changes the ctime.

@@ -9,7 +9,7 @@ from ringgossip.bucket import upload
 from ringgossip.bucket.backend import BucketError
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.worker import Worker
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Culprit, Uploaded
 from tests.bucket.worker_nodes import CHUNK, history, kept, pair
@@ -193,7 +193,7 @@ def test_upload_that_only_seemed_to_fail_is_not_pruned(folder: Path, tmp_path: P
 def test_offloaded_version_is_spared_and_found_behind_a_long_history(folder: Path, tmp_path: Path) -> None:
     writer, reader = pair(folder, tmp_path)
     writer.publish(b"final", "final.pt", "models")
-    offloaded = writer.publish(b"final", "final.pt", "models", life=Life(offloaded=True))
+    offloaded = writer.publish(b"final", "final.pt", "models", attrs=VersionAttributes(offloaded=True))
     for number in range(35):
         last = writer.publish(b"%d" % number, "final.pt", "models")
     assert offloaded in reader.newest(last, history=True).records

@@ -13,7 +13,7 @@ import pytest
 from ringgossip.bucket import restore, upload
 from ringgossip.bucket.backend import Backend, BucketError, Bytes, Missing, listing
 from ringgossip.bucket.folder import FolderBackend
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, Uploaded
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
@@ -333,7 +333,9 @@ def test_reported_deletions_keep_one_version_per_turnover_without_fingerprints(
     writer, reader = pair(folder, tmp_path)
     writer.publish(data := content(32 * CHUNK))
     for step, since in enumerate((1, 1, 1, 2, 3, 4, 5), 1):
-        writer.publish(data := changed(data, step), life=Life(deleted_games=step, deleted_since=since))
+        writer.publish(
+            data := changed(data, step), attrs=VersionAttributes(deleted_games=step, deleted_since=since)
+        )
     assert (writer.bases(), kept(reader, writer.last)) == ([1], [1, 4, 7])
 
 

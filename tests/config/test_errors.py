@@ -199,7 +199,7 @@ def test_unparsable_file_gives_one_line(tmp_path: Path, text: str | bytes, compl
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "advice"),
+    ("text", "position", "advice"),
     [
         ("seeds:\n\t- a:1", "6:1", "found a tab: indent with spaces"),
         (
@@ -224,8 +224,8 @@ def test_unparsable_file_gives_one_line(tmp_path: Path, text: str | bytes, compl
         ),
     ],
 )
-def test_yaml_syntax_error_says_what_to_do(tmp_path: Path, text: str, place: str, advice: str) -> None:
-    assert complaints(tmp_path, GOOD + text) == [f"node.yaml:{place}: is not valid YAML: {advice}"]
+def test_yaml_syntax_error_says_what_to_do(tmp_path: Path, text: str, position: str, advice: str) -> None:
+    assert complaints(tmp_path, GOOD + text) == [f"node.yaml:{position}: is not valid YAML: {advice}"]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from ringgossip.config import load_config
-from ringgossip.config.yaml_nodes import Place, read_text
+from ringgossip.config.yaml_nodes import FilePosition, read_text
 from ringgossip.errors import ConfigError
 from tests.helpers.facts import says
 
@@ -30,7 +30,7 @@ def test_merge_agrees_with_pyyaml(text: str) -> None:
 
 
 def test_merged_value_has_the_position_of_its_anchor() -> None:
-    assert read_text(ANCHORS + "c: {<<: *b}", "file").place_of(("c", "z")) == Place(2, 17)
+    assert read_text(ANCHORS + "c: {<<: *b}", "file").position_of(("c", "z")) == FilePosition(2, 17)
 
 
 def test_merging_a_scalar_is_a_problem() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.digest import Digest
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.simulation.disk import Disk, DiskTimes
 from tests.helpers.release_cases import seed_cases
 
@@ -63,13 +63,15 @@ def answers(catalog: Catalog) -> list[Any]:
 
 
 def any_record(rng: random.Random, author: Any, sequence: int) -> Record:
-    life = rng.choice([
-        Life(), Life(1000, lifetime=rng.randint(1, 9)), Life(renamed=True), Life(expired=True, series=7),
-        Life(series=7, newest=1, position=rng.randint(1, 9), cutoff=rng.choice((0, 5)), cutoff_count=1),
+    attrs = rng.choice([
+        VersionAttributes(), VersionAttributes(1000, lifetime=rng.randint(1, 9)),
+        VersionAttributes(renamed=True), VersionAttributes(expired=True, series=7),
+        VersionAttributes(series=7, newest=1, position=rng.randint(1, 9),
+                          cutoff=rng.choice((0, 5)), cutoff_count=1),
     ])  # fmt: skip
     return author.record(
         rng.choice(NAMES), kind=rng.choice(("models", "games")), sequence=sequence, stamp=rng.randint(1, 4),
-        life=life, withdrawn=life.expired or life.renamed or rng.random() < 0.3,
+        attrs=attrs, withdrawn=attrs.expired or attrs.renamed or rng.random() < 0.3,
     )  # fmt: skip
 
 

@@ -3,23 +3,23 @@
 import pytest
 
 from ringgossip.content.descent import Descent, descent, descent_text, is_overtaken, outlasts_expiry
-from ringgossip.content.record import EPOCH, Life
+from ringgossip.content.record import EPOCH, VersionAttributes
 from tests.helpers.artifacts import Origin, manifest_of
 
 ORIGIN = Origin()
-FIRST_RUN = Life(published_at=1000, modified_ns=900 * 10**6).resumed(0)
-OFFLOADED = {"life": FIRST_RUN._replace(offloaded=True)}
+FIRST_RUN = VersionAttributes(published_at=1000, modified_ns=900 * 10**6).resumed(0)
+OFFLOADED = {"attrs": FIRST_RUN._replace(offloaded=True)}
 SAME_CONTENT = {"root": manifest_of(1, "earlier").root}
 NEW_FOLDER = {"store": b"store--2"}
 NEW_EPOCH = {"metadata": {EPOCH: 50}}
-LEFTOVER = {"life": Life(published_at=2000, modified_ns=10**6, preexisting=True)}
+LEFTOVER = {"attrs": VersionAttributes(published_at=2000, modified_ns=10**6, preexisting=True)}
 
 
 def restarted_after(*sequences):
-    life = FIRST_RUN
+    attrs = FIRST_RUN
     for sequence in sequences:
-        life = life._replace(published_at=life.published_at + 1).resumed(sequence)
-    return {"life": life}
+        attrs = attrs._replace(published_at=attrs.published_at + 1).resumed(sequence)
+    return {"attrs": attrs}
 
 
 def games(**counts):
@@ -28,7 +28,7 @@ def games(**counts):
 
 def pair(kind, earlier, later):
     """Versions 5 and 50 of one artifact, with these changes."""
-    common = {"kind": kind, "life": FIRST_RUN}
+    common = {"kind": kind, "attrs": FIRST_RUN}
     return (
         ORIGIN.record(manifest_of(1, "earlier"), **common | {"sequence": 5} | earlier),
         ORIGIN.record(manifest_of(1, "later"), **common | {"sequence": 50} | later),
@@ -59,7 +59,7 @@ def pair(kind, earlier, later):
         ("models", {}, LEFTOVER, Descent.CONTINUES),
         ("models", {}, LEFTOVER | NEW_FOLDER, Descent.OLDER_FILE),
         ("models", {}, {"sequence": 5}, Descent.CONTINUES),
-        ("models", {}, {"sequence": 5, "life": Life(versions=2)}, Descent.OTHER_FOLDER),
+        ("models", {}, {"sequence": 5, "attrs": VersionAttributes(versions=2)}, Descent.OTHER_FOLDER),
         ("models", {}, {"sequence": 5} | restarted_after(4), Descent.OTHER_FOLDER),
         ("models", {}, restarted_after(4), Descent.CONTINUES),
         ("models", OFFLOADED, OFFLOADED, Descent.OFFLOADED),

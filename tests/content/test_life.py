@@ -5,56 +5,56 @@ import pytest
 
 from ringgossip.content.record import (
     MAX_RECORD_BYTES,
-    NO_LIFE,
-    Life,
+    NO_ATTRS,
+    VersionAttributes,
     dropped_protections,
     make_record,
     unpack_record,
 )
 from ringgossip.errors import UsageError
 
-TIMES = Life(published_at=1_700_000_000_500, modified_ns=1_600_000_000 * 10**9)
+TIMES = VersionAttributes(published_at=1_700_000_000_500, modified_ns=1_600_000_000 * 10**9)
 
 
-def record(life, name="m.pth", metadata=None):
+def record(attrs, name="m.pth", metadata=None):
     return make_record(
         kind="models", origin="o" * 60, name=name, sequence=1, stamp=1, store=bytes(8), size=1,
         chunk_size=65536, root=bytes(32), metadata=metadata or {}, signer=bytes(16), cluster="c",
-        sign=lambda _: bytes(64), life=life,
+        sign=lambda _: bytes(64), attrs=attrs,
     )  # fmt: skip
 
 
 def test_life_survives_the_wire_and_sets_the_expiry():
-    life = TIMES._replace(versions=5, lifetime=60)
-    received = unpack_record(record(life).packed)
-    assert (received.life, received.expires_at, received.withdrawn) == (life, 1_700_000_061, False)
-    assert record(life._replace(pinned=True)).expires_at == 0
+    attrs = TIMES._replace(versions=5, lifetime=60)
+    received = unpack_record(record(attrs).packed)
+    assert (received.attrs, received.expires_at, received.withdrawn) == (attrs, 1_700_000_061, False)
+    assert record(attrs._replace(pinned=True)).expires_at == 0
 
 
 @pytest.mark.parametrize("field", [7, None, [1.5, 0, 1, 60], [1, 0, 0, 60], [1, -1, 1, 60], [1, 0, 1, True]])
 def test_malformed_life_is_ignored_because_older_peers_admit_the_record(field):
-    body = msgpack.packb([*msgpack.unpackb(record(NO_LIFE).body), False, field])
+    body = msgpack.packb([*msgpack.unpackb(record(NO_ATTRS).body), False, field])
     received = unpack_record(msgpack.packb([body, bytes(64)]))
-    assert (received.life, received.expires_at) == (NO_LIFE, 0)
+    assert (received.attrs, received.expires_at) == (NO_ATTRS, 0)
 
 
 def test_full_record_drops_its_times_but_never_its_terms():
     name = "d" * 100 + "/" + "n" * 150
-    room = MAX_RECORD_BYTES - len(record(NO_LIFE, name, {"note": "x" * 300}).packed)
+    room = MAX_RECORD_BYTES - len(record(NO_ATTRS, name, {"note": "x" * 300}).packed)
     metadata = {"note": "x" * (300 + min(room, 200))}
-    assert record(TIMES, name, metadata).life == NO_LIFE
+    assert record(TIMES, name, metadata).attrs == NO_ATTRS
     with pytest.raises(UsageError, match="shorten them"):
         record(TIMES._replace(lifetime=60), name, metadata)
 
 
 def test_full_record_drops_its_oldest_runs_first():
-    life = TIMES
+    attrs = TIMES
     for sequence in range(20):
-        life = life.resumed(sequence)
-    assert record(life).life == life and len(life.earlier_runs) == 128
-    full = record(life, "d" * 100 + "/" + "n" * 150, {"note": "x" * 400}).life
+        attrs = attrs.resumed(sequence)
+    assert record(attrs).attrs == attrs and len(attrs.earlier_runs) == 128
+    full = record(attrs, "d" * 100 + "/" + "n" * 150, {"note": "x" * 400}).attrs
     assert full.resumed_from == 19
-    assert 0 < len(full.earlier_runs) < 128 and life.earlier_runs.startswith(full.earlier_runs)
+    assert 0 < len(full.earlier_runs) < 128 and attrs.earlier_runs.startswith(full.earlier_runs)
 
 
 PROTECTED = TIMES.resumed(5)._replace(
@@ -64,12 +64,12 @@ PROTECTED = TIMES.resumed(5)._replace(
 )  # fmt: skip
 
 
-def crowded(life, padding):
-    return record(life, "d" * 100 + "/" + "n" * 150, {"note": "x" * padding}).life
+def crowded(attrs, padding):
+    return record(attrs, "d" * 100 + "/" + "n" * 150, {"note": "x" * padding}).attrs
 
 
 def test_full_record_sheds_its_anchor_before_any_protection():
-    signed = next(life for padding in range(500) if (life := crowded(PROTECTED, padding)) != PROTECTED)
+    signed = next(attrs for padding in range(500) if (attrs := crowded(PROTECTED, padding)) != PROTECTED)
     assert signed == PROTECTED._replace(anchor=0) and not dropped_protections(PROTECTED, signed)
 
 
@@ -79,7 +79,9 @@ def test_large_fields_do_not_take_small_protections_with_them():
     assert signed.undoable and signed.has_offloaded_games and signed.deleted_games == 70
 
 
-@pytest.mark.parametrize("field", [name for name, value in zip(Life._fields, PROTECTED) if value])
+@pytest.mark.parametrize(
+    "field", [name for name, value in zip(VersionAttributes._fields, PROTECTED) if value]
+)
 def test_no_field_but_the_anchor_is_dropped_without_a_warning(field):
     wanted = TIMES._replace(**{field: getattr(PROTECTED, field)})
     for padding in range(250, 501):
@@ -89,4 +91,4 @@ def test_no_field_but_the_anchor_is_dropped_without_a_warning(field):
 
 
 def test_malformed_runs_are_ignored():
-    assert unpack_record(record(TIMES._replace(earlier_runs=b"odd")).packed).life == TIMES
+    assert unpack_record(record(TIMES._replace(earlier_runs=b"odd")).packed).attrs == TIMES

@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import mirror_series
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from tests.helpers.release_cases import seed_cases
 
 NAMES = ["best", "draft", *(f"step-{step}/rank-{rank}" for step in range(3) for rank in range(2))]
@@ -15,7 +15,7 @@ NAMES = ["best", "draft", *(f"step-{step}/rank-{rank}" for step in range(3) for 
 def drawn(random: Random, author, names: list[str]) -> Record:
     name, at = random.choice(names), random.randint(1, 9) * 20_000
     withdrawn, is_mirrored = random.random() < 0.3, random.random() < 0.7
-    life = Life(
+    attrs = VersionAttributes(
         published_at=at,
         modified_ns=at * 10**6,
         series=mirror_series("models", name) if is_mirrored else 7,
@@ -27,7 +27,9 @@ def drawn(random: Random, author, names: list[str]) -> Record:
         history_from=random.randint(0, 1),
     )
     numbers = {"sequence": random.randint(1, 5), "stamp": random.randint(1, 5)}
-    return author.record(name, withdrawn=withdrawn, life=life, content=random.choice([b"a", b"b"]), **numbers)
+    return author.record(
+        name, withdrawn=withdrawn, attrs=attrs, content=random.choice([b"a", b"b"]), **numbers
+    )
 
 
 def answers(catalog: Catalog, records: list[Record]) -> dict:

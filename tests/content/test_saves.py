@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import pytest
 
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.content.saves import SavedFile, WholeSaves, pack_save, pack_successors, partners_of
 
 
@@ -14,24 +14,27 @@ class Version(NamedTuple):
 
     name: str
     root: bytes
-    life: Life
+    attrs: VersionAttributes
     withdrawn: bool = False
 
 
 def save(at: int, *names: str) -> list[Version]:
     files = [SavedFile(name, sha256(f"{name}{at}".encode()).digest(), 1) for name in names]
     partners = pack_save(files)
-    return [Version(name, root, Life(published_at=at, partners=partners[name])) for name, root, _ in files]
+    return [
+        Version(name, root, VersionAttributes(published_at=at, partners=partners[name]))
+        for name, root, _ in files
+    ]
 
 
 def end(at: int, version: Version, successors: list[Version]) -> Version:
     partners = pack_successors(version.name, (SavedFile(file.name, file.root, 1) for file in successors))
-    return version._replace(life=Life(published_at=at, partners=partners), withdrawn=True)
+    return version._replace(attrs=VersionAttributes(published_at=at, partners=partners), withdrawn=True)
 
 
 def having(*versions: Version, unwanted: str = "") -> WholeSaves:
     by_name: dict[str, list[Version]] = {}
-    for version in sorted(versions, key=lambda version: -version.life.published_at):
+    for version in sorted(versions, key=lambda version: -version.attrs.published_at):
         by_name.setdefault(version.name, []).append(version)
     return WholeSaves(lambda name: None if name == unwanted else by_name.get(name, []))
 
@@ -44,7 +47,7 @@ def test_partner_may_be_in_any_folder(other):
 
 def test_partner_in_the_same_folder_has_the_form_of_0_6():
     first, second = save(1, "last/model", "last/optimizer")
-    assert first.life.partners == second.root[:4] + b"optimizer/"
+    assert first.attrs.partners == second.root[:4] + b"optimizer/"
 
 
 def test_empty_partner_has_the_form_that_0_6_ignores():
@@ -55,7 +58,7 @@ def test_empty_partner_has_the_form_that_0_6_ignores():
 @pytest.mark.slow
 def test_save_of_thousands_of_files_waits_for_any_one():
     files = save(1, *(f"part-{number}" for number in range(5000)))
-    assert max(len(file.life.partners) for file in files) <= 400
+    assert max(len(file.attrs.partners) for file in files) <= 400
     for missing in 1, 2500, 4999:
         assert having(*files[:missing], *files[missing + 1 :]).choose("part-0") is None
     assert len(having(*files).save_of("part-0")) == 5000

@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.content.order import latest, mirror_series
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
 from ringgossip.folders.mirror.joint_steps import with_other_machines
@@ -26,8 +26,10 @@ class Catalog:
                 now += 1000 * int(word)
                 continue
             author, name = word.split(":")
-            life = Life(published_at=now, modified_ns=now * 10**6, series=mirror_series("models", name))
-            self.records.append(Origin(author).record(manifest_of(1), name, "models", life=life, stamp=now))
+            attrs = VersionAttributes(
+                published_at=now, modified_ns=now * 10**6, series=mirror_series("models", name)
+            )
+            self.records.append(Origin(author).record(manifest_of(1), name, "models", attrs=attrs, stamp=now))
             self.steps.replace(None, self.records[-1])
             self.withheld()  # Readers ask after each record, and must get no outdated answer later.
 
@@ -91,8 +93,8 @@ def test_pointer_that_was_sent_with_two_broken_steps_belongs_to_the_later():
     steps = Catalog("a:s8/model a:s8/rank0 b:s8/rank1 30 a:s9/model a:s9/rank0 30 b:s10/rank1").steps
     (point,) = resume_points(steps, is_lost=lambda _: False)
     save = pack_save([SavedFile(name, bytes(32), 1) for name in ("s9/model", "s10/rank1", "latest")])
-    life = Life(published_at=10**6, partners=save["latest"])
-    pointer = Origin("a").record(manifest_of(1), "latest", "models", life=life, sequence=2)
+    attrs = VersionAttributes(published_at=10**6, partners=save["latest"])
+    pointer = Origin("a").record(manifest_of(1), "latest", "models", attrs=attrs, sequence=2)
     assert broken_step_of(pointer, point, steps) == "s10/"
 
 
@@ -100,8 +102,8 @@ def test_file_inside_a_step_is_no_pointer_to_a_broken_one():
     steps = Catalog(HALF).steps
     (point,) = resume_points(steps, is_lost=lambda _: False)
     save = pack_save([SavedFile(name, bytes(32), 1) for name in ("s1/model", "s2/model")])
-    life = Life(published_at=10**6, partners=save["s1/model"])
-    rewritten = Origin("a").record(manifest_of(1), "s1/model", "models", life=life, sequence=2)
+    attrs = VersionAttributes(published_at=10**6, partners=save["s1/model"])
+    rewritten = Origin("a").record(manifest_of(1), "s1/model", "models", attrs=attrs, sequence=2)
     assert broken_step_of(rewritten, point, steps) == ""
 
 

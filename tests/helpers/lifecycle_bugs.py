@@ -107,7 +107,7 @@ BUGS = {
         "nothing_lost: a name expired too early",
         retention_rules,
         "position",
-        lambda original: lambda record: (record.life.modified_ns // 10**6, *original(record)[1:]),
+        lambda original: lambda record: (record.attrs.modified_ns // 10**6, *original(record)[1:]),
     ),
     "no_epoch_is_signed": Bug(
         "epochs_kept: the last copy of an earlier database was removed",

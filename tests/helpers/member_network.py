@@ -172,7 +172,7 @@ class Node:
     downs: list[tuple[float, PeerId, bool]] = field(default_factory=list)
     pulses: list[tuple[PeerId, bytes]] = field(default_factory=list)
     stopped: str | None = None
-    life: int = 0
+    attrs: int = 0
     datagrams: int = 0
     bytes: int = 0
     alarm: float = float("inf")
@@ -259,14 +259,14 @@ class MemberNetwork:
 
     def crash(self, node: Node) -> None:
         node.up = False
-        node.life += 1
+        node.attrs += 1
         for other in list(node.links):
             self._break(node.number, other)
 
     def restart(self, node: Node, *, boot: int | None = None, address: int | None = None) -> None:
         if node.up:
             self.crash(node)
-        node.life += 1
+        node.attrs += 1
         node.boot = node.boot + 1 if boot is None else boot
         node.nonce = self.rng.getrandbits(64).to_bytes(8, "big")
         node.up, node.stopped, node.alarm = True, None, float("inf")
@@ -279,13 +279,13 @@ class MemberNetwork:
 
     def _off(self, node: Node) -> None:
         node.up = False
-        node.life += 1
+        node.attrs += 1
         for other in list(node.links):
             self._break(node.number, other)
 
     def link(self, node: Node, other: Node) -> None:
         """Let one dial another."""
-        self._dialled(node, node.life, other.address)
+        self._dialled(node, node.attrs, other.address)
 
     def wall_between(self, *sides: set[int]) -> None:
         """Partition the nodes and break the links between the sides."""
@@ -328,10 +328,10 @@ class MemberNetwork:
                 case Send(to, message, _):
                     self._say(node, to, message)
                 case Dial(address, _):
-                    self.at(self.now + 0.003, self._dialled, node, node.life, address)
+                    self.at(self.now + 0.003, self._dialled, node, node.attrs, address)
                 case NeedLink(peer):
                     for address in node.machine.addresses(peer)[:1]:
-                        self.at(self.now + 0.003, self._dialled, node, node.life, address)
+                        self.at(self.now + 0.003, self._dialled, node, node.attrs, address)
                 case Emit(event):
                     node.events.append((self.now, event))
                 case Stop(reason):
@@ -355,10 +355,10 @@ class MemberNetwork:
         due = node.machine.next_wakeup()
         if due < node.alarm:
             node.alarm = due
-            self.at(max(due, self.now), self._wake, node, node.life, due)
+            self.at(max(due, self.now), self._wake, node, node.attrs, due)
 
-    def _wake(self, node: Node, life: int, when: float) -> None:
-        if node.life == life and node.alarm == when:
+    def _wake(self, node: Node, attrs: int, when: float) -> None:
+        if node.attrs == attrs and node.alarm == when:
             node.alarm = float("inf")
             self._perform(node, node.machine.wake(self.now))
 
@@ -391,8 +391,8 @@ class MemberNetwork:
 
     # --- links ----------------------------------------------------------------------------------
 
-    def _dialled(self, node: Node, life: int, address: Address) -> None:
-        if not node.up or node.life != life:
+    def _dialled(self, node: Node, attrs: int, address: Address) -> None:
+        if not node.up or node.attrs != attrs:
             return
         for target in self.nodes if self.handshakes_end else []:
             open_ = target.up and not self.walls(node.number, target.number)
@@ -413,20 +413,20 @@ class MemberNetwork:
     def _break(self, a: int, b: int) -> None:
         for one, other in ((self.nodes[a], self.nodes[b]), (self.nodes[b], self.nodes[a])):
             if one.links.pop(other.number, None) and one.up:
-                self.at(self.now, self._broken, one, one.life, other.peer)
+                self.at(self.now, self._broken, one, one.attrs, other.peer)
 
-    def _broken(self, node: Node, life: int, peer: PeerId) -> None:
-        if node.up and node.life == life:
+    def _broken(self, node: Node, attrs: int, peer: PeerId) -> None:
+        if node.up and node.attrs == attrs:
             self._perform(node, node.machine.link_broken(peer, self.now))
 
     def _say(self, node: Node, peer: PeerId, message: Message) -> None:
         for other in node.links:
             target = self.nodes[other]
             if target.peer == peer:
-                self.at(self.now + 0.001, self._said, node, target, target.life, encode(message))
+                self.at(self.now + 0.001, self._said, node, target, target.attrs, encode(message))
 
-    def _said(self, node: Node, target: Node, life: int, packed: bytes) -> None:
-        if target.up and target.life == life and node.number in target.links:
+    def _said(self, node: Node, target: Node, attrs: int, packed: bytes) -> None:
+        if target.up and target.attrs == attrs and node.number in target.links:
             message = decode(packed)
             if isinstance(message, Hello):
                 effects = target.machine.meta_heard(message.meta, node.peer, self.now)
@@ -438,10 +438,10 @@ class MemberNetwork:
     def _fetch_certificate(self, node: Node, signer: PeerId, from_peer: PeerId) -> None:
         for other in self.nodes:
             if other.peer == from_peer and other.up and signer in other.certificates:
-                self.at(self.now + 0.01, self._fetched, node, node.life, other.certificates[signer])
+                self.at(self.now + 0.01, self._fetched, node, node.attrs, other.certificates[signer])
 
-    def _fetched(self, node: Node, life: int, found: NodeCertificate) -> None:
-        if node.up and node.life == life:
+    def _fetched(self, node: Node, attrs: int, found: NodeCertificate) -> None:
+        if node.up and node.attrs == attrs:
             node.certificates[found.peer_id] = found
             self._perform(node, node.machine.certificate_arrived(found, self.now))
 

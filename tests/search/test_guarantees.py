@@ -66,7 +66,7 @@ def always_say_healthy(patch: pytest.MonkeyPatch) -> None:
 
 
 def reuse_no_chunk(patch: pytest.MonkeyPatch) -> None:
-    for owner, method in (Receiving, "older"), (Receiving, "_lender"), (Spares, "begin"), (Reuse, "_plan"):
+    for owner, method in (Receiving, "older"), (Receiving, "_donor"), (Spares, "begin"), (Reuse, "_plan"):
         patch.setattr(owner, method, lambda *_: None)
 
 

@@ -50,7 +50,7 @@ def test_restart_rescans_without_reviving_a_withdrawn_file() -> None:
     assert [short(answer.record) for answer in ending.answers("a", "publish") if answer.unchanged] == [
         "a/old@2"
     ]
-    assert ending.answers("a", "publish")[-1].record.life.preexisting
+    assert ending.answers("a", "publish")[-1].record.attrs.preexisting
 
 
 def test_age_sets_the_time_that_orders_a_series() -> None:

@@ -8,7 +8,7 @@ from ringgossip.config.settings import Streams
 from ringgossip.identity import Address
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import Pieces, Unlimited
-from ringgossip.simulation.net.links import Body, End, Links, Presence
+from ringgossip.simulation.net.links import Body, LinkEnd, Links, Presence
 from ringgossip.simulation.net.network import Constant, Network, Uniform, Wall, Weather
 
 
@@ -26,7 +26,7 @@ class Speaker:
         self.ended_keys: list[str] = []
         self.heard: list[tuple[str, Any]] = []
         self.times: list[float] = []
-        self.end: End | None = None
+        self.end: LinkEnd | None = None
         self.requested = 0
 
     def note(self, what: str, detail: Any) -> None:
@@ -36,7 +36,7 @@ class Speaker:
     def judge(self, certificate: Any) -> str | None:
         return "stranger" if certificate == self.dislikes else None
 
-    def backlog(self, end: End) -> int:
+    def backlog(self, end: LinkEnd) -> int:
         return self.requested
 
     def link_refused(self, address: Address, reason: str) -> None:
@@ -48,23 +48,23 @@ class Speaker:
     def on_dial_failed(self, address: Address, expected: Any, reason: str) -> None:
         self.note("dial failed", reason)
 
-    def on_link_opened(self, end: End, address: Address, dialled: bool) -> None:
+    def on_link_opened(self, end: LinkEnd, address: Address, dialled: bool) -> None:
         self.end = end
         self.note("opened", (end.peer, dialled))
 
-    def on_link_message(self, end: End, message: Any, size: int) -> None:
+    def on_link_message(self, end: LinkEnd, message: Any, size: int) -> None:
         self.note("message", message)
 
-    def on_body_first(self, end: End, body: Body) -> None:
+    def on_body_first(self, end: LinkEnd, body: Body) -> None:
         self.note("first", body.index)
 
-    def on_body_last(self, end: End, body: Body) -> None:
+    def on_body_last(self, end: LinkEnd, body: Body) -> None:
         self.note("last", body.index)
 
-    def on_body_sent(self, end: End, body: Body) -> None:
+    def on_body_sent(self, end: LinkEnd, body: Body) -> None:
         self.note("sent", body.index)
 
-    def on_link_broken(self, end: End, reason: str) -> None:
+    def on_link_broken(self, end: LinkEnd, reason: str) -> None:
         self.note("broken", reason)
 
 

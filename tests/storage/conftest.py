@@ -14,7 +14,7 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.files.private_folders import stated
 from ringgossip.storage.snapshots.helper import SnapshotHelper
-from ringgossip.storage.upkeep.probe import Facilities, PrivateVolumes
+from ringgossip.storage.upkeep.probe import PrivateVolumes, VolumeCapabilities
 from tests.storage.delivery_site import Site
 from tests.storage.helper_forks import ForkServer
 
@@ -58,7 +58,7 @@ def _real_volume_is_private() -> Iterator[None]:
 def dense(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the stores that are opened from now on find that holes cost room."""
     monkeypatch.setattr("ringgossip.storage.store.is_on_volume", lambda _: True)
-    monkeypatch.setattr("ringgossip.storage.store.probe", lambda _: Facilities(has_free_holes=False))
+    monkeypatch.setattr("ringgossip.storage.store.probe", lambda _: VolumeCapabilities(has_free_holes=False))
 
 
 @pytest.fixture(params=["sparse", pytest.param("dense", marks=pytest.mark.release)])

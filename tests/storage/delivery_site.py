@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.content.sidecars import pack
 from ringgossip.storage.delivery import labels
 from ringgossip.storage.delivery.folder import DeliveryFolder
@@ -34,7 +34,7 @@ class Site:
         self.top, self.folder = top, top / "out"
         (top / "data").mkdir(parents=True)
         self._numbers = count(1)
-        self.life = Life()
+        self.attrs = VersionAttributes()
         self.start()
 
     def start(self) -> None:
@@ -55,7 +55,7 @@ class Site:
             with closing(FolderFiles(path, listing)) as files:
                 files.read_at(memoryview(stream), 0)
         manifest = Manifest(len(stream), CHUNK, hash_stream(io.BytesIO(stream), len(stream), CHUNK))
-        record = AUTHOR.record(manifest, kind=kind, name=name, sequence=number, life=self.life)
+        record = AUTHOR.record(manifest, kind=kind, name=name, sequence=number, attrs=self.attrs)
         return LocalCopy(record, path, header=bytes(stream[:100]))
 
     def order(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> Order:

@@ -25,13 +25,15 @@ def everything(folder: Path) -> dict[str, bytes | None]:
     return {str(path): path.read_bytes() if path.is_file() else None for path in folder.rglob("*")}
 
 
-@pytest.mark.parametrize("place", ["replicas/mine.txt", "partial/half.part", "snapshots/a/b.db", "damaged/x"])
-def test_foreign_files_under_reserved_names_are_left_alone(tmp_path: Path, place: str) -> None:
-    mine = tmp_path / place
+@pytest.mark.parametrize(
+    "path_inside", ["replicas/mine.txt", "partial/half.part", "snapshots/a/b.db", "damaged/x"]
+)
+def test_foreign_files_under_reserved_names_are_left_alone(tmp_path: Path, path_inside: str) -> None:
+    mine = tmp_path / path_inside
     mine.parent.mkdir(parents=True)
     mine.write_text("mine")
     before = everything(tmp_path)
-    assert says(refusal(tmp_path), f"{place.split('/')[0]} ... not made by ringgossip ... `data:`")
+    assert says(refusal(tmp_path), f"{path_inside.split('/')[0]} ... not made by ringgossip ... `data:`")
     assert everything(tmp_path) == before
 
 

@@ -409,7 +409,7 @@ def test_an_index_that_names_a_missing_shard_is_refused_with_its_name(tmp_path: 
 
 
 def test_on_nfs_an_unread_copy_stays_only_if_its_checkpoint_is_deleted(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.files.places.hides_open_files", lambda _: True)
+    monkeypatch.setattr("ringgossip.storage.files.stored_files.hides_open_files", lambda _: True)
     with Store.open(tmp_path / "data") as store:
         records = []
         for step in (1, 2):

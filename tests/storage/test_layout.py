@@ -56,9 +56,9 @@ def test_links_inside_the_store_are_not_followed(tmp_path: Path, link: str) -> N
     outside = tmp_path / "outside"
     outside.mkdir()
     with Store.open(tmp_path / "data") as store:
-        place = store.data / "replicas" / link
-        place.parent.mkdir(parents=True, exist_ok=True)
-        place.symlink_to(outside)
+        stored = store.data / "replicas" / link
+        stored.parent.mkdir(parents=True, exist_ok=True)
+        stored.symlink_to(outside)
         with pytest.raises(StoreError, match="is not a folder"):
             receive(store, content(MIB), "deep/net.bin")
     assert not list(outside.iterdir())
@@ -68,11 +68,11 @@ def test_a_link_where_the_replica_belongs_is_replaced_not_followed(tmp_path: Pat
     precious = tmp_path / "precious"
     precious.write_bytes(b"mine")
     with Store.open(tmp_path / "data") as store:
-        place = store.data / "replicas/models/alice/net.bin"
-        place.parent.mkdir(parents=True)
-        place.symlink_to(precious)
+        stored = store.data / "replicas/models/alice/net.bin"
+        stored.parent.mkdir(parents=True)
+        stored.symlink_to(precious)
         _, path = receive(store, content(MIB))
-        assert path == place and not place.is_symlink() and place.read_bytes() == content(MIB)
+        assert path == stored and not stored.is_symlink() and stored.read_bytes() == content(MIB)
     assert precious.read_bytes() == b"mine"
 
 

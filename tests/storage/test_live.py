@@ -103,9 +103,9 @@ def test_snapshot_discarded_during_concurrent_reuse_is_kept(
     find_and_reserve = Unsigned.find_and_reserve
 
     def meanwhile(*given: Any) -> Any:
-        place = find_and_reserve(*given)
+        stored = find_and_reserve(*given)
         store.discard(first)  # as if by another thread, between the lookup and its registration
-        return place
+        return stored
 
     monkeypatch.setattr(Unsigned, "find_and_reserve", meanwhile)
     second = store.prepare("games", source, "again.db")

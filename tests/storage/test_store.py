@@ -12,7 +12,7 @@ import pytest
 
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
 from ringgossip.storage.files.disk import Handle
-from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.incoming import partial
 from ringgossip.storage.store import ChunkChanged, ChunkMissing, NoRoom, Store
 from tests.helpers.facts import Saying, says
@@ -123,15 +123,15 @@ def test_file_dropped_while_being_opened_is_closed(tmp_path: Path, monkeypatch) 
     # A deleted file keeps its disk space while it is open.
     with Store.open(tmp_path / "data") as store:
         record, _ = receive(store, content(MIB))
-        opened = Place.open
+        opened = StoredFile.open
 
-        def open_while_it_goes(place: Place) -> Handle:
-            handle = opened(place)
+        def open_while_it_goes(stored: StoredFile) -> Handle:
+            handle = opened(stored)
             store.drop(record)
             return handle
 
         before = len(open_files(tmp_path))
-        monkeypatch.setattr(Place, "open", open_while_it_goes)
+        monkeypatch.setattr(StoredFile, "open", open_while_it_goes)
         with pytest.raises(ChunkMissing):
             store.read_chunk(record.root, 0)
         assert len(open_files(tmp_path)) == before

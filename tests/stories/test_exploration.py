@@ -565,7 +565,7 @@ def test_unpin_during_a_publication_does_not_give_it_the_lifetime_of_the_version
           - unpin: {by: a, at: 20}
     """)
     assert ending.listed("b") == ["a/file@4"]
-    assert not ending.node("b").core.query.latest("models", "file").life.pinned
+    assert not ending.node("b").core.query.latest("models", "file").attrs.pinned
 
 
 def test_download_that_is_cancelled_as_it_is_announced_keeps_no_copy_on_a_neighbour() -> None:

@@ -102,7 +102,7 @@ def test_drain_covers_an_offloaded_version_whose_name_was_reused(drained: str) -
         f"drain: {{peers: {drained}, at: 20}}",
     )
     assert lacking(ending, "a") == []
-    assert any(one.life.offloaded for _, one in ending.node("n").shared.bucket.uploads)
+    assert any(one.attrs.offloaded for _, one in ending.node("n").shared.bucket.uploads)
 
 
 OFFLOAD = ("publish: {by: w}", "offload: {by: w, copies: 1, at: 8}")

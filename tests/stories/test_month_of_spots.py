@@ -58,8 +58,8 @@ def expiry_at_half_the_lifetime(patch: Patch) -> None:
     real = RetentionRules.applied
 
     def halved(self, draft):
-        life = real(self, draft).life
-        return replace(draft, life=life._replace(lifetime=life.lifetime // 2))
+        attrs = real(self, draft).attrs
+        return replace(draft, attrs=attrs._replace(lifetime=attrs.lifetime // 2))
 
     patch.setattr(RetentionRules, "applied", halved)
 

@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DeliverRule
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.events import ArtifactCompleted, ArtifactEvicted, DataSyncFailed
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.removal.causes import Unmet
@@ -200,7 +200,9 @@ def test_outranked_trainer_of_a_small_cluster_can_drain():
 def test_same_promotion_by_two_trainers_keeps_the_model_that_it_replaced():
     world = trainers(4)
     publish_with(world, 0, "models", NAME)
-    good, _ = (publish_with(world, 1, "models", NAME, life=Life(undoable=True)) for _ in range(2))
+    good, _ = (
+        publish_with(world, 1, "models", NAME, attrs=VersionAttributes(undoable=True)) for _ in range(2)
+    )
     world.publish(1, "models", "copy.pth", same_as=NAME)
     world.publish(2, "models", NAME, same_as="copy.pth")
     world.run(60.0)

@@ -494,11 +494,11 @@ class _Reader:
             return {}
 
     def _problem(self, path: KeyPath, text: str) -> None:
-        self._problems.append(Problem(self._document.place_of(path), dotted(path), text))
+        self._problems.append(Problem(self._document.position_of(path), dotted(path), text))
 
     def _line(self, path: KeyPath) -> int:
-        place = self._document.keys.get(path)
-        return place.line if place is not None else self._document.place_of(path).line
+        position = self._document.keys.get(path)
+        return position.line if position is not None else self._document.position_of(path).line
 
     def _notice(self, path: KeyPath, text: str) -> None:
         self._notices.append(Notice(self._line(path), dotted(path), text))

@@ -24,8 +24,8 @@ def link_would_run_ahead(record: Record) -> bool:
     because each version of a folder has a path of its own.
     """
     # Expect the next save to reuse this name if it has had an earlier version, or is a shard or its
-    # index. `life.since` is the sequence of the name's last withdrawal or expiry, or 0.
-    is_overwritten = record.sequence > record.life.since + 1 or index_of(record.name) is not None
+    # index. `attrs.since` is the sequence of the name's last withdrawal or expiry, or 0.
+    is_overwritten = record.sequence > record.attrs.since + 1 or index_of(record.name) is not None
     return is_overwritten and not record.is_folder
 
 
@@ -48,11 +48,11 @@ def _is_unmarked_link(query: Queries, record: Record) -> bool:
     `last/` was one if a folder with a checkpoint's name, such as `checkpoint-500/`, has the same content
     and mtime. `last_file` returns None for any folder without such a name.
     """
-    is_from_later_release = record.life.parts or record.life.undoable
+    is_from_later_release = record.attrs.parts or record.attrs.undoable
     if is_from_later_release or last_file(record.name) is not None:
         return False
     twins = (other for other in query.listed(record.kind) if other.root == record.root)
     return any(
-        twin.life.modified_ns == record.life.modified_ns and last_file(twin.name) is not None
+        twin.attrs.modified_ns == record.attrs.modified_ns and last_file(twin.name) is not None
         for twin in twins
     )

@@ -226,7 +226,7 @@ class Planner:
         self.mark(slot := self.slot_of(key))
         record = self.query.visible(key) if self.dirty.has_backlog() else None
         if slot is not None and record is not None and not self.query.is_unlisted(key):
-            self.dirty.favour(slot, record.life.saved_at)
+            self.dirty.favour(slot, record.attrs.saved_at)
         if slot is not None:
             return
         self._renames.note_if_excluded(key)

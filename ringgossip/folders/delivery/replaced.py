@@ -41,7 +41,7 @@ def first_path(path: str) -> str | None:
 
 def _has_games_to_deliver(record: Record) -> bool:
     """Return whether a version is a file with games that its author has neither renamed nor emptied."""
-    if is_extract(record.key) or record.life.renamed:
+    if is_extract(record.key) or record.attrs.renamed:
         return False
     return record.size > 0 and record.metadata.get("games_total") != 0
 
@@ -61,7 +61,7 @@ def left_by_replaced(query: Queries, key: ArtifactKey, elsewhere: Iterable[Recor
         record
         for record, successor in pairwise([*older, newest])
         if record.store != successor.store and descent(record, successor).is_separate
-        if record.sequence > newest.life.since and _has_games_to_deliver(record)
+        if record.sequence > newest.attrs.since and _has_games_to_deliver(record)
     ]
     return left[::-1]
 
@@ -90,9 +90,9 @@ def forks(query: Queries, key: ArtifactKey) -> list[Fork]:
     return [
         Fork(record, successor)
         for record, successor in pairwise(held)
-        if record.store == successor.store and record.life.resumed_at != successor.life.resumed_at
-        if descent(record, successor).is_separate and not record.life.has_offloaded_games
-        if record.sequence > newest.life.since and _has_games_to_deliver(record)
+        if record.store == successor.store and record.attrs.resumed_at != successor.attrs.resumed_at
+        if descent(record, successor).is_separate and not record.attrs.has_offloaded_games
+        if record.sequence > newest.attrs.since and _has_games_to_deliver(record)
     ]
 
 
@@ -109,12 +109,12 @@ def own_earlier(query: Queries, key: ArtifactKey) -> list[Record]:
     last = query.visible(key)
     if last is not None and last not in records and _is_left_to_us(query, last, newest):
         records.insert(0, last)
-    return [record for record in records if not record.life.has_offloaded_games]
+    return [record for record in records if not record.attrs.has_offloaded_games]
 
 
 def _is_left_to_us(query: Queries, held: Record, newest: Record) -> bool:
     """Return whether `held` is what remains of a file that this data folder has not published again."""
-    if held != newest and (held.sequence <= newest.life.since or newest.life.has_offloaded_games):
+    if held != newest and (held.sequence <= newest.attrs.since or newest.attrs.has_offloaded_games):
         return False
     return all(
         query.is_from_earlier_data_folder(record) and _has_games_to_deliver(record)
@@ -127,11 +127,11 @@ def outlives_replica(query: Queries, entry: Entry, wall: float) -> bool:
     newest = query.record(entry.key)
     if newest is None:
         return True  # The data folder was lost, and the record has yet to come back.
-    if entry.is_link or not entry.contents or 0 < entry.sequence <= newest.life.since:
+    if entry.is_link or not entry.contents or 0 < entry.sequence <= newest.attrs.since:
         return False
     if query.unlisted(newest) is Unlisted.EXPIRED:
         return False
-    ends_at = newest.life._replace(published_at=entry.saved_ns // 10**6).expires_at
+    ends_at = newest.attrs._replace(published_at=entry.saved_ns // 10**6).expires_at
     return not 0 < ends_at <= wall
 
 

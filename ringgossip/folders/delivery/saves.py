@@ -140,7 +140,7 @@ class SaveDeliveries:
         A version that this node's own program has saved waits for nothing, unless a rollback restored it.
         """
         is_saved_here = self._query.is_ours(record) and not is_rollback(record)
-        may_have_partners = record.life.partners or index_of(record.name)
+        may_have_partners = record.attrs.partners or index_of(record.name)
         if is_saved_here or self._query.steps.of(record) is not None:
             return not is_saved_here
         return bool(may_have_partners and self._versions(record, now).partners(record))
@@ -388,7 +388,7 @@ class SaveDeliveries:
         """
         entry = self._folder.entry(slot)
         if entry is None:
-            delivered = newest.life.since  # just before the name's first version
+            delivered = newest.attrs.since  # just before the name's first version
         elif entry.key.origin == newest.origin:
             delivered = entry.sequence
         else:  # Another trainer's sequence does not show how often this one has saved.
@@ -441,7 +441,7 @@ class SaveDeliveries:
 
 def _first_sequence(record: Record) -> int:
     """Return the sequence of a name's first version: 1, or the next after its last withdrawal or expiry."""
-    return record.life.since + 1
+    return record.attrs.since + 1
 
 
 def _is_outside_batch(record: Record) -> bool:

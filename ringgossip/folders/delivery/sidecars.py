@@ -28,7 +28,7 @@ def _is_of_later_version(bundle: Record, record: Record) -> bool:
 
     The small checksum of version 8 arrives before the model itself, whose upload may never complete.
     """
-    return not belongs_to(bundle, record) and bundle.life.published_at > record.life.published_at
+    return not belongs_to(bundle, record) and bundle.attrs.published_at > record.attrs.published_at
 
 
 class SidecarDeliveries:
@@ -100,5 +100,5 @@ class SidecarDeliveries:
         # only as an artifact, in no bundle, so the checksum's own slot must deliver it.
         for suffix in CHECKSUMS:
             checksum = self._query.record(after.key._replace(name=slot.name + suffix))
-            if checksum is not None and checksum.life.modified_ns >= after.saved_ns:
+            if checksum is not None and checksum.attrs.modified_ns >= after.saved_ns:
                 self._folder.mark(slot._replace(name=checksum.name))

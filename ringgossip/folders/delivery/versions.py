@@ -94,7 +94,7 @@ class FolderVersions:
             return {name: root for name, root in partners_of(record).items() if name.startswith(step.folder)}
         # An author with 0.6.0 names no partners for a sharded model: the index says which shards fit.
         must_consult_index = (
-            not record.life.partners
+            not record.attrs.partners
             and not record.withdrawn
             and index_of(record.name) is not None  # It is a shard or an index.
             and not is_rollback(record)
@@ -113,7 +113,7 @@ class FolderVersions:
         The author may have failed to sign that partner's record.
         """
         known = (self._query.record(self._template._replace(name=name)) for name in self.partners(record))
-        return any(other is None or other.life.published_at < record.life.saved_at for other in known)
+        return any(other is None or other.attrs.published_at < record.attrs.saved_at for other in known)
 
     def has_partners(self, record: Record, among: WholeSaves) -> bool:
         """Return whether `among` has a version of each partner that `record` must wait for.
@@ -135,7 +135,7 @@ class FolderVersions:
         if slot is None or record is None:
             return slot is not None
         if self._query.unlisted(record):  # withdrawn or expired
-            return record.withdrawn and bool(record.life.partners)
+            return record.withdrawn and bool(record.attrs.partners)
         # The latest version comes first.
         if self._query.versions_by_author(slot)[:1] != [record]:
             return False  # Another author's file has that path.
@@ -204,9 +204,9 @@ class FolderVersions:
         newest = self._query.record(self._template._replace(name=partner))
         if newest is None or record.withdrawn or not is_committed(record):
             return False
-        ended_at = newest.life.since  # the sequence of the name's last withdrawal or expiry, or 0
+        ended_at = newest.attrs.since  # the sequence of the name's last withdrawal or expiry, or 0
         has_returned = ended_at > 0 and newest.sequence == ended_at + 1
-        return has_returned and newest.life.published_at > record.life.published_at
+        return has_returned and newest.attrs.published_at > record.attrs.published_at
 
     def _by_this_author(self, name: str) -> list[Record]:
         return self._obtainable(Slot(self._template.kind, self._template.origin, name))

@@ -33,11 +33,11 @@ class Additions:
         if record.name in self.times:
             return
         # `since` is the sequence at which the name last ended, or 0.
-        is_first = record.sequence == record.life.since + 1
+        is_first = record.sequence == record.attrs.since + 1
         # The files found at startup (`preexisting`) may have been copied there in any order. If their author
         # has given them a `position`, that orders them.
-        if is_first and not (record.life.preexisting and record.life.position):
-            at = record.life.published_at
+        if is_first and not (record.attrs.preexisting and record.attrs.position):
+            at = record.attrs.published_at
         else:
             at, *_tie_breakers = position(record)
         # `step-5/optimizer.pt` follows within a minute of `step-5/model.pt`, which created the folder: both

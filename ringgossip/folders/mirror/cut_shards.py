@@ -57,7 +57,7 @@ def _why_by_metadata(shard: str, found: Mapping[str, Signature], records: ShareR
     It stays if it was overwritten, and the `.metadata` that we publish beside it is older or missing.
     """
     published = records.counting(shard) if shard.endswith(".distcp") else None
-    if published is None or published.life.modified_ns == found[shard].mtime:
+    if published is None or published.attrs.modified_ns == found[shard].mtime:
         return ""  # It is no `.distcp` file, is new, or is the published version, as delivered to us.
     metadata = join(dirname(shard), METADATA)
     # `is_counting`: the latest version of that name is ours.

@@ -25,9 +25,9 @@ def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
     if this returns True, the caller withdraws `ours` and publishes its files singly.
     """
     # `file_names` has hashes of the names inside a folder. Records from before 0.7.0 lack it.
-    if not (ours.life.file_names and rival.life.file_names):
+    if not (ours.attrs.file_names and rival.attrs.file_names):
         return False
-    if abs(ours.life.saved_at - rival.life.saved_at) > SAME_STEP:
+    if abs(ours.attrs.saved_at - rival.attrs.saved_at) > SAME_STEP:
         return False  # Another run uses the same names.
     if rival.withdrawn:
         # The other machine has noticed first. It put `file_names` into its withdrawal to signal that, because
@@ -35,7 +35,7 @@ def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
         return True
     later, earlier = (ours, rival) if counting == ours else (rival, ours)
     # Merge if readers would lose a file: the later folder has `rank1.pt`, but not `rank0.pt`.
-    return lacks_parts(later.life.file_names, of=earlier.life.file_names)
+    return lacks_parts(later.attrs.file_names, of=earlier.attrs.file_names)
 
 
 def step_of_deleted(verdict: Verdict, steps: Steps, is_our_file: Callable[[Record], bool]) -> Step | None:

@@ -117,7 +117,7 @@ class Judge:
     def _by_bytes(self, verdict: Verdict, successors: list[Record]) -> Verdict:
         """Return the verdict for files whose `successors` were found by size and not by pattern."""
         current = (self._query.record(record.key) or record for record in successors)
-        is_copied = all(record.life.expired or self.is_copied(record) for record in current)
+        is_copied = all(record.attrs.expired or self.is_copied(record) for record in current)
         standing = Standing.REPLACED if is_copied else Standing.SUCCESSOR_UNSENT
         return Verdict(verdict.records, standing, successors, is_by_pattern=False)
 

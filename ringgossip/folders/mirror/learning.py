@@ -74,7 +74,7 @@ class Learner:
         for record in records:
             # A record with `partners` was sent with other files, as part of a save. Assume that the program
             # closes such files: if one of this pattern stays open later, it is half written, and not a log.
-            if record.life.partners:
+            if record.attrs.partners:
                 self._changes.note_sent_closed(record.name)
             habit = self._changes.habits.get(record.name)
             # A record does not list the files in a folder, so its shape is unknown unless our scan has it.
@@ -105,7 +105,7 @@ def _finishing_times(records: list[Record]) -> dict[Record, int]:
     batches: dict[tuple[str, int] | Record, list[Record]] = {}
     for record in records:
         # The files of one batch name each other as `partners`, and have the same time of publication.
-        batch = (record.origin, record.life.published_at) if record.life.partners else record
+        batch = (record.origin, record.attrs.published_at) if record.attrs.partners else record
         batches.setdefault(batch, []).append(record)
-    last = ((max(file.life.modified_ns for file in files), files) for files in batches.values())
+    last = ((max(file.attrs.modified_ns for file in files), files) for files in batches.values())
     return {file: time for time, files in last for file in files}

@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import folders_above, mirror_series
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
 from ringgossip.folders.endings import Replaced, end_of
 from ringgossip.folders.mirror.absences import Absences
@@ -51,7 +51,7 @@ _BATCH: Final = 1000  # records signed per pass
 class Decisions(NamedTuple):
     """The names that the caller is to end after a scan, and the copies that it is to release."""
 
-    ends: list[tuple[Record, Life]]  # names to expire, each with the terms of its withdrawal
+    ends: list[tuple[Record, VersionAttributes]]  # names to expire, each with the terms of its withdrawal
     releases: list[Record]  # versions of which our own copy goes
     warning: str = ""  # for the log
 
@@ -220,7 +220,7 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
 
 
-def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
+def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> VersionAttributes:
     """Return the terms of the withdrawal that ends a deleted name.
 
     Other nodes keep the last rotated checkpoint for a rollback, until the next rotation displaces it. Any
@@ -230,9 +230,11 @@ def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> Life:
     return end_of(record, how if is_rotation else Replaced.BY_NOTHING, verdict.successors[:MAX_NAMED])
 
 
-def _end_of_renamed(record: Record) -> Life:
+def _end_of_renamed(record: Record) -> VersionAttributes:
     """Return the terms of the withdrawal that ends the old name of a renamed file."""
-    if record.life.versions > 1:
-        return Life(renamed=True)  # The user has set `versions`, so the earlier ones must not expire.
+    if record.attrs.versions > 1:
+        return VersionAttributes(
+            renamed=True
+        )  # The user has set `versions`, so the earlier ones must not expire.
     series = record.series or mirror_series(record.kind, record.name)
-    return Life(expired=True, series=series, parts=record.life.parts, renamed=True)
+    return VersionAttributes(expired=True, series=series, parts=record.attrs.parts, renamed=True)

@@ -104,7 +104,7 @@ class MirrorReport:
             yield problem("mirror_holds_back", text, remedy)
         gone = filter(None, map(self._absences.listed, self._absences.deleted))
         # The user offloaded `best.pt`; the program then wrote another `best.pt`, and deleted it.
-        reused = [record for record in gone if record.life.last_offloaded and not record.life.offloaded]
+        reused = [record for record in gone if record.attrs.last_offloaded and not record.attrs.offloaded]
         for record in reused[:_SHOWN]:
             text = f"{record.name} is gone from {folder}, but stays because an earlier version was offloaded"
             remedy = f"`ringgossip withdraw {quoted(record.key.text)}` ends both versions"

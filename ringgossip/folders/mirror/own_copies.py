@@ -93,5 +93,5 @@ def _largest_save(records: Iterable[Record]) -> int:
     """Return the bytes of the largest group of records that were published at the same time."""
     sizes: Counter[int] = Counter()
     for record in dict.fromkeys(records):
-        sizes[record.life.published_at] += record.size
+        sizes[record.attrs.published_at] += record.size
     return max(sizes.values(), default=0)

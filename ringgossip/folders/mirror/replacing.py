@@ -138,7 +138,7 @@ class LaterSaves:
         added_at = gone[0].added_at
         if self._adds_up:
             saved = _after(self._files, added_at)
-        later = (file for file in saved if not file.is_deleted and file.record.life.published_at > added_at)
+        later = (file for file in saved if not file.is_deleted and file.record.attrs.published_at > added_at)
         beside = [file.record for file in later if gone[0].record.name.startswith(file.home)]
         old = shape_of(file.record.name for file in gone)
         # The save may lack only patterns of the deleted files, as when the program has changed its names. And
@@ -202,5 +202,5 @@ def _may_replace(new: File, old: Record) -> bool:
 
 def _were_sent_together(record: Record, other: Record) -> bool:
     """Return whether two records were published in one batch. `partners` is empty for a file sent alone."""
-    is_simultaneous = (record.origin, record.life.published_at) == (other.origin, other.life.published_at)
-    return is_simultaneous and bool(record.life.partners)
+    is_simultaneous = (record.origin, record.attrs.published_at) == (other.origin, other.attrs.published_at)
+    return is_simultaneous and bool(record.attrs.partners)

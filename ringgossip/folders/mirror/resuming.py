@@ -107,8 +107,8 @@ def broken_step_of(record: Record, point: ResumePoint, steps: Steps) -> str:
     """
     # A first version has overwritten nothing, so there is no earlier content to go back to. `since` is the
     # sequence at which the name was last withdrawn or expired, or 0.
-    is_first_version = record.sequence <= record.life.since + 1
-    if is_first_version or record.life.published_at <= _first_published_at(point.step):
+    is_first_version = record.sequence <= record.attrs.since + 1
+    if is_first_version or record.attrs.published_at <= _first_published_at(point.step):
         return ""
     pattern = pattern_of(point.step.folder)
 
@@ -207,7 +207,7 @@ def incomplete_save_warnings(models: Iterable[Record]) -> dict[Record, str]:
     for pattern, step in sorted(by_step):
         files = by_step[pattern, step]
         # Leave out notes, such as an evaluator's results: the next step is complete without them.
-        if saved := set(without_notes({file.name: file.life.modified_ns for file in files})):
+        if saved := set(without_notes({file.name: file.attrs.modified_ns for file in files})):
             series.setdefault(pattern, []).append([file for file in files if file.name in saved])
     warnings: dict[Record, str] = {}
     for *earlier, last in series.values():

@@ -27,7 +27,7 @@ def possible_continuations(
     files: Iterable[Record], is_living: Callable[[str], bool]
 ) -> Iterator[tuple[Record, list[Record]]]:
     """Yield the files of gone nodes, the latest first, each with the files that may continue it."""
-    ordered = sorted(files, key=lambda record: record.life.published_at)
+    ordered = sorted(files, key=lambda record: record.attrs.published_at)
     by_name: dict[str, list[int]] = {}  # indices into `ordered`
     by_node: dict[str, list[int]] = {}
     by_rotation: dict[tuple[str, str], list[int]] = {}

@@ -144,11 +144,11 @@ class Copies:
         for key, sequence in (copy.original, copy.sequence), *equal:
             if (newest := self._query.record(key)) is None:
                 continue
-            if sequence <= newest.life.since:
+            if sequence <= newest.attrs.since:
                 has_ended = True
             elif not self._query.unlisted(newest):
                 return False
-            elif not newest.life.renamed:  # The games of a renamed file live on under its new name.
+            elif not newest.attrs.renamed:  # The games of a renamed file live on under its new name.
                 has_ended = True
         return has_ended
 
@@ -190,7 +190,7 @@ class Copies:
         if newest is None or is_extract(newest.key) or not self._query.is_current_name(newest.key):
             return None
         # `since` is the sequence at which the name last ended.
-        return newest if newest.life.since < version.sequence and _has_games(newest, version) else None
+        return newest if newest.attrs.since < version.sequence and _has_games(newest, version) else None
 
     def _carried_by(self, version: Record) -> Record | None:
         """Return the version from which readers get this one's games: the newest that survives."""
@@ -256,7 +256,7 @@ class NamedCopies(Copies):
         newest = self._query.record(version.key) or version
         if why := self._query.unlisted(newest):
             return why
-        return Unlisted.WITHDRAWN if version.sequence <= newest.life.since else Unlisted.NO
+        return Unlisted.WITHDRAWN if version.sequence <= newest.attrs.since else Unlisted.NO
 
 
 def _has_games(later: Record, version: Record) -> bool:

@@ -107,7 +107,7 @@ class Completion:
         """
         for record in filter(None, map(self._listed, sorted(published, key=numbers))):
             last = last_file(record.name)
-            parts = record.life.parts
+            parts = record.attrs.parts
             # `parts` has hashes that show which files the folder had: here, whether it had its last file.
             if last and parts and not lacks_parts(parts, of=parts_of({last: True})):
                 self._first_before_start.setdefault(_series(record.name), numbers(record.name))
@@ -160,7 +160,7 @@ class Completion:
         ours = self._listed(folder.name)
         # We have no version of a folder that was delivered from another node. Use its earlier scan then.
         before = self._published.get(folder.name, folder)
-        saved_at = before.modified if ours is None else ours.life.modified_ns
+        saved_at = before.modified if ours is None else ours.attrs.modified_ns
         for path, shard in folder.files.items():
             if path.endswith(".distcp") and shard.mtime > saved_at:
                 metadata = join(dirname(path), METADATA)
@@ -221,7 +221,7 @@ class Completion:
         if before := self._published.get(folder.name):
             return set(folder.files) < set(before.files) and folder.modified <= before.modified
         ours = self._listed(folder.name)  # After a restart, only the record knows the earlier state.
-        return bool(ours and folder.signature.size < ours.size and folder.modified <= ours.life.modified_ns)
+        return bool(ours and folder.signature.size < ours.size and folder.modified <= ours.attrs.modified_ns)
 
 
 def _series(checkpoint: str) -> str:

@@ -3,7 +3,7 @@
 A scan finds `best.pt`, but cannot see whether the file is new, is published already, or is a *leftover*: a
 file that was there at startup and is older than the current version of its name. The cluster's catalog shows
 that. It has a *record* of each version: a signed description, with the hash of the content (`root`), the
-node that published it (`origin`, its author), and times and flags (`life`).
+node that published it (`origin`, its author), and times and flags (`attrs`).
 
 A name is *listed* in the catalog until it *ends*, by a withdrawal or by expiry. A name with a final slash,
 such as `step-100/`, is a folder that is published as one version.
@@ -121,7 +121,7 @@ class ShareRecords:
         `parts`, a summary of its files.
         """
         record = self.listed(name)
-        return record is not None and record.life.modified_ns == modified_ns and not record.life.parts
+        return record is not None and record.attrs.modified_ns == modified_ns and not record.attrs.parts
 
     def accept_overrides(self, settling: Settling) -> None:
         """Stop withholding the files that the user has since sent with `publish`.
@@ -188,7 +188,7 @@ class ShareRecords:
         """
         pieces = self._count_pieces() if self._share.mirrors_models else Counter()
         lone = {folder: self.listed(folder + METADATA) for folder in pieces if pieces[folder] == 1}
-        return {folder: record for folder, record in lone.items() if record and not record.life.pinned}
+        return {folder: record for folder, record in lone.items() if record and not record.attrs.pinned}
 
     def has_single_metadata(self, folder: str) -> bool:
         """Return whether any node lists a folder's `.metadata` as a file of its own.
@@ -215,7 +215,7 @@ class ShareRecords:
         to other nodes, to be deleted here), stays as it is.
         """
         ours = self.listed(folder)
-        if ours is None or ours.life.pinned or ours.life.offloaded:
+        if ours is None or ours.attrs.pinned or ours.attrs.offloaded:
             return False
         rivals = (rival for rival in self._query.rivals(ours.kind, folder) if rival.origin != ours.origin)
         return any(
@@ -269,7 +269,7 @@ class ShareRecords:
             return False
         if source.root != record.root:
             # A version that is newer than the file came from a rollback on this node: keep it.
-            is_done = record.life.published_at > modified_ns // _NS_PER_MS
+            is_done = record.attrs.published_at > modified_ns // _NS_PER_MS
         else:
             # The user may have edited `metadata:`, so rebuild the metadata that the file would get now, with
             # the `facts` that were read from it. Publication adds two keys, which are no real difference: the
@@ -293,7 +293,7 @@ class ShareRecords:
     ) -> None:
         """At startup, mark an unchanged file of self-play games as done if our version has its content."""
         record, signature = self.listed(name), source.signature
-        if record is None or record.root != source.root or record.life.renamed:
+        if record is None or record.root != source.root or record.attrs.renamed:
             return
         if self.adopt_if_published(name, source, signature.mtime, serves):
             settling.seen.setdefault(name, Seen(signature, now, done=signature, content=self.as_target(name)))
@@ -346,7 +346,7 @@ class ShareRecords:
         folder normally says since when it is watched, but release 0.5.0 did not set it.
         """
         ours = filter(None, map(self.listed, sources.keys() & found.keys() if self.undated else ()))
-        since = min((record.life.published_at for record in ours), default=0) * _NS_PER_MS
+        since = min((record.attrs.published_at for record in ours), default=0) * _NS_PER_MS
         return {name for name in self.undated if 0 < since < settling.scanner.modified(name, found[name])}
 
     def _possible_versions(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
@@ -364,7 +364,7 @@ class ShareRecords:
         # may be new. After a withdrawal, it must also be newer than the withdrawal. The time of an expiry
         # shows nothing, because the peer may have signed it just now.
         newest = max(by_time)
-        is_new = record.life.expired or newest > record.life.published_at * _NS_PER_MS
+        is_new = record.attrs.expired or newest > record.attrs.published_at * _NS_PER_MS
         return [by_time[newest]] if is_new else []
 
     def target_then(self, name: str, modified_ns: int) -> Target | None:
@@ -373,7 +373,7 @@ class ShareRecords:
         Return None unless our record of the pointer has this mtime.
         """
         record = self._record(name)
-        return target_of(record) if record is not None and record.life.modified_ns == modified_ns else None
+        return target_of(record) if record is not None and record.attrs.modified_ns == modified_ns else None
 
     def as_target(self, name: str) -> Target | None:
         """Return our version of a name in the form in which a pointer file refers to it; None without one."""
@@ -387,14 +387,14 @@ class ShareRecords:
             return False
         # Cap the source's mtime at its publication time. Otherwise a file dated in the future would make
         # every later file look outdated.
-        return modified_ns < min(record.life.modified_ns, record.life.published_at * _NS_PER_MS)
+        return modified_ns < min(record.attrs.modified_ns, record.attrs.published_at * _NS_PER_MS)
 
     def published(self, file: str, record: Record, is_leftover: bool = False) -> None:
         """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
         if record.kind == "models":
             self._last_models[pattern_of(record.name)] = record
-            self._mtimes[record.name] = 0 if is_leftover else record.life.modified_ns
-        if record.life.parts:
+            self._mtimes[record.name] = 0 if is_leftover else record.attrs.modified_ns
+        if record.attrs.parts:
             self._own_folders = set(filter(self.listed, self._own_folders)) | {record.name}
         if is_leftover or record.stamp == LEFTOVER_STAMP:
             self._leftovers[record.name] = file, record
@@ -407,7 +407,7 @@ class ShareRecords:
     def delivered(self, name: str) -> None:
         """Note that `deliver:` has put a file into the folder, so a job may resume from it."""
         if self._share.kind == "models" and (record := self.counting(name)) is not None:
-            self._mtimes[name] = record.life.modified_ns
+            self._mtimes[name] = record.attrs.modified_ns
 
     def refused_at_start(self, name: str) -> None:
         """Note that a file found at startup was refused, so no job can have resumed from it."""
@@ -461,7 +461,7 @@ class ShareRecords:
         for old, new in renames.pending.items():
             before = self._record(old)
             after = self._record(new)
-            if before is None or self._query.unlisted(before) or before.life.last_offloaded:
+            if before is None or self._query.unlisted(before) or before.attrs.last_offloaded:
                 renames.forget(old)
             elif self._share.mirror:
                 continue  # `Mirror` lets the old name expire instead.

@@ -69,8 +69,8 @@ def may_be_same_file(before: Record, after: Record, *, modified_ns: int | None) 
     `modified_ns` is the time that the file has now. If a file is moved to a name that had the same lines,
     no version is published, so `after` has the time of the earlier file.
     """
-    times = (after.life.modified_ns, modified_ns)
-    is_rewritten = before.root == after.root and before.life.modified_ns not in times
+    times = (after.attrs.modified_ns, modified_ns)
+    is_rewritten = before.root == after.root and before.attrs.modified_ns not in times
     return not (before.is_jsonl and is_rewritten)
 
 
@@ -86,7 +86,7 @@ def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
     the name that this node stores.
     """
     # Offloaded games were handed to other nodes, to be deleted here.
-    if record.life.offloaded or record.life.last_offloaded or record.life.has_offloaded_games:
+    if record.attrs.offloaded or record.attrs.last_offloaded or record.attrs.has_offloaded_games:
         return True
     # A new epoch begins when the file is begun again under the same name.
     if has_earlier_epoch(record):

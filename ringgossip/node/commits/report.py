@@ -119,7 +119,7 @@ class Report:
             list(filter(None, map(commits.listed, last.names))) for last in reversed(commits.sent.values())
         )
         if records := next(filter(None, records_per_commit), None):
-            signed_at = max(record.life.published_at for record in records) / 1000
+            signed_at = max(record.attrs.published_at for record in records) / 1000
             found["last"] = _names([record.name for record in records]) | {
                 "size": sum(record.size for record in records),
                 "age_seconds": round(max(0.0, self._query.wall(now) - signed_at), 1),

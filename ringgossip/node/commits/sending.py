@@ -22,7 +22,7 @@ from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.models import has_checkpoint_suffix
 from ringgossip.content.named_paths import link_metadata
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed, RinggossipError, StoreError
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState
@@ -192,7 +192,7 @@ class Sender:
                 with trio.move_on_after(math.inf if commits.is_idle else pause):
                     await self._wake.wait()
 
-    def end(self, ends: Sequence[tuple[Record, Life]]) -> None:
+    def end(self, ends: Sequence[tuple[Record, VersionAttributes]]) -> None:
         """Ask the core to end names. It ignores the request while it cannot sign, so callers repeat it."""
         with self._engine.together():
             for record, end in ends:

@@ -209,4 +209,4 @@ class Dedupe:
 
     def _is_renamed(self, entry: Entry) -> bool:
         newest = self._query.record(entry.key)
-        return newest is not None and newest.life.renamed
+        return newest is not None and newest.attrs.renamed

@@ -192,7 +192,7 @@ class Orders:
 
     def _keeper_of(self, own: Record) -> Callable[[], dict[str, bytes] | None] | None:
         """Return `Order.keep_in_store` if our version is a save. A file that was only found gets a backup."""
-        if KINDS[own.kind].live or own.is_folder or own.life.preexisting:
+        if KINDS[own.kind].live or own.is_folder or own.attrs.preexisting:
             return None
         return partial(keep_in_store, self._engine.store, own, self._engine.core.query.sidecars(own)[1])
 

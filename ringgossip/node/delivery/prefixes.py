@@ -90,7 +90,7 @@ class Prefixes:
         ):
             return []  # That spares the names of databases a search of the archive.
         for newest in query.named(slot.kind, slot.name):
-            twins = query.with_root(slot.kind, newest.root) if newest.life.renamed else [newest]
+            twins = query.with_root(slot.kind, newest.root) if newest.attrs.renamed else [newest]
             for twin in twins:
                 if twin.origin == newest.origin and twin.is_jsonl and query.is_current_name(twin.key):
                     found.append(query.visible(twin.key) or twin)

@@ -101,7 +101,7 @@ class SecondPaths:
         if rule is None or not rule.makes_second_paths:
             return False
         if record.origin == self._name:
-            return self._gets_own_games(record.key) and not record.life.has_offloaded_games
+            return self._gets_own_games(record.key) and not record.attrs.has_offloaded_games
         # The path has an earlier state of that file, because this node missed the machine's last games.
         slot = Slot.of(record.key, rule.by_node)
         return second_path(slot.path, record) in self._by_first.get(slot.path, ())

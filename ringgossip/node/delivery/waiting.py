@@ -158,7 +158,7 @@ async def wait_for_one(
             "a node's own games are never delivered to it; "
             "open your own file or, if that is gone, wait without --delivered"
         )
-    elif record.life.renamed:
+    elif record.attrs.renamed:
         why = "its author has renamed the file; wait for its new name"
     if is_extract(record.key):
         why = "deleted games are never delivered; wait without --delivered"
@@ -328,8 +328,8 @@ def _supersedes(later: Record, lost: Record) -> bool:
         return False
     # Another file that was written at the same time may be the next rank's.
     if later.origin == lost.origin:
-        return later.life.published_at > lost.life.published_at
-    return later.life.saved_at > lost.life.published_at
+        return later.attrs.published_at > lost.attrs.published_at
+    return later.attrs.saved_at > lost.attrs.published_at
 
 
 def _is_of_the_save_before(earlier: Record, lost: Record) -> bool:
@@ -337,5 +337,5 @@ def _is_of_the_save_before(earlier: Record, lost: Record) -> bool:
     is_alike = pattern_of(earlier.name) == pattern_of(lost.name) and numbers(earlier.name) < numbers(
         lost.name
     )
-    is_of_a_save = lost.kind == "models" and bool(lost.life.partners)
-    return is_of_a_save and is_alike and earlier.life.published_at < lost.life.published_at
+    is_of_a_save = lost.kind == "models" and bool(lost.attrs.partners)
+    return is_of_a_save and is_alike and earlier.attrs.published_at < lost.attrs.published_at

@@ -275,8 +275,8 @@ class Departures:
         record = self._listed(departure.name)
         return (
             record is not None
-            and record.life.has_offloaded_games
-            and record.life.modified_ns >= departure.state.mtime
+            and record.attrs.has_offloaded_games
+            and record.attrs.modified_ns >= departure.state.mtime
         )
 
     def close(self) -> None:

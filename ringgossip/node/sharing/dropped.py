@@ -113,7 +113,7 @@ class DroppedFolders:
         return bool(self._engine.config.share) and not KINDS[share.kind].has_games
 
     def _is_news(self, record: Record) -> bool:
-        return record.origin != self._engine.core.name and record.life.published_at >= self._started_at
+        return record.origin != self._engine.core.name and record.attrs.published_at >= self._started_at
 
     def _is_published(self, share: ShareFolder, name: str, written_ns: int) -> bool:
         folders = [f"{parent}/" for parent in Path(name).parents[:-1]]
@@ -123,12 +123,12 @@ class DroppedFolders:
 
     def _covers(self, record: Record, name: str, written_ns: int) -> bool:
         if record.origin != self._engine.core.name:
-            return written_ns == record.life.modified_ns  # A delivery has the mtime of its source.
+            return written_ns == record.attrs.modified_ns  # A delivery has the mtime of its source.
         if record.withdrawn:
-            return written_ns // 10**6 <= record.life.published_at
+            return written_ns // 10**6 <= record.attrs.published_at
         if record.name != name or KINDS[record.kind].live:
-            return written_ns <= record.life.modified_ns  # That is the latest mtime of several files.
-        return written_ns == record.life.modified_ns
+            return written_ns <= record.attrs.modified_ns  # That is the latest mtime of several files.
+        return written_ns == record.attrs.modified_ns
 
 
 def _is_remembered(earlier: ShareFolder, config: PeerConfig) -> bool:

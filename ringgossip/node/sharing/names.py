@@ -15,7 +15,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.mirror.saves import Saves
@@ -111,7 +111,9 @@ class SharedNames:
         with trio.move_on_after(_WITHDRAW_TIMEOUT):
             while lone := [record for record in lone if self.records.listed(record.name) == record]:
                 for record in lone:
-                    engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
+                    engine.perform(
+                        engine.core.expire(record, VersionAttributes(expired=True), trio.current_time())
+                    )
                 await trio.sleep(_RETRY)
 
     def make_way_for_files(self, folder: str) -> None:
@@ -123,7 +125,9 @@ class SharedNames:
         engine = self._engine
         self._merging = [folder for folder in self._merging if self.records.listed(folder)]
         for record in filter(None, map(self.records.listed, self._merging)):
-            end = Life(expired=True, modified_ns=record.life.modified_ns, file_names=record.life.file_names)
+            end = VersionAttributes(
+                expired=True, modified_ns=record.attrs.modified_ns, file_names=record.attrs.file_names
+            )
             engine.perform(engine.core.expire(record, end, trio.current_time()))
         self.records.accept_overrides(settling)
         self.records.forget_changed_leftovers(settling)

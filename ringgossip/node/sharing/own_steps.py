@@ -17,7 +17,7 @@ import trio
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, MAX_POINTER_BYTES
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.steps import KIND, Step, numbered_folders
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.folders.mirror.resuming import (
@@ -141,7 +141,9 @@ class OwnSteps:
             while records := [record for step in point.broken for record in self._ours_to_end(step)]:
                 with engine.together():
                     for record in records:
-                        engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
+                        engine.perform(
+                            engine.core.expire(record, VersionAttributes(expired=True), trio.current_time())
+                        )
                 await trio.sleep(_POLL)
             return backups
         raise TimedOut("the partial step is renamed, but this node could not yet end its names: try again")
@@ -159,7 +161,7 @@ class OwnSteps:
     def _may_end(self, record: Record) -> bool:
         """A living machine ends its own part, with its own `--set-aside`."""
         query = self._query
-        if not self._mirrors or record.life.pinned or record.life.offloaded or query.is_pinned(record.key):
+        if not self._mirrors or record.attrs.pinned or record.attrs.offloaded or query.is_pinned(record.key):
             return False
         is_ours_to_end = record.origin == self._engine.core.name or not self._answers(record.origin)
         return is_ours_to_end and query.may_publish(KIND, record.name)

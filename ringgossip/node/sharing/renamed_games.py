@@ -221,7 +221,7 @@ class RenamedGames:
             if number % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
             name = record.name
-            if record.origin != self._engine.core.name or record.life.renamed or self._path_of(name):
+            if record.origin != self._engine.core.name or record.attrs.renamed or self._path_of(name):
                 continue
             row = rows.pop(name, None)
             if row is None or row.successor or row.root != record.root:
@@ -301,7 +301,7 @@ class RenamedGames:
     async def _try_copies(self, search: _Search, loss: Loss) -> None:
         before = loss.record
         names = [name for name in search.known_copies if name != before.name]
-        if search.lost and self._new and not loss.is_in_place and not before.life.has_offloaded_games:
+        if search.lost and self._new and not loss.is_in_place and not before.attrs.has_offloaded_games:
             read = partial(fingerprints, store=self._engine.store)
             if search.fingerprints is None:
                 search.fingerprints = await self._thread.call(partial(read, before))

@@ -39,7 +39,7 @@ def fingerprints(record: Record, *, store: Store) -> list[Hashable]:
     Those after the root also fit a copy that has grown. All files of a program may begin with one header
     line, so longer beginnings come before the first line.
     """
-    found: list[Hashable] = [(record.root, record.life.modified_ns), record.root]
+    found: list[Hashable] = [(record.root, record.attrs.modified_ns), record.root]
     with suppress(StoreError):
         if not record.is_jsonl:
             return [*found, *store.sample_of(record).oldest_rows()]

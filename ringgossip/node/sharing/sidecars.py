@@ -26,13 +26,13 @@ import trio
 from ringgossip._base.clock import wall_time
 from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.sidecars import (
     CHECKSUMS,
     MAX_BUNDLE_BYTES,
     belongs_to,
+    bundle_attrs,
     bundle_key,
-    bundle_life,
     bundle_metadata,
     pack,
 )
@@ -344,7 +344,7 @@ class Sidecars:
             self._note(file, found, outcome)
 
     def _publication(self, record: Record, staged: Path) -> Publication:
-        key, terms = bundle_key(record.key), bundle_life(Life(), record.life)
+        key, terms = bundle_key(record.key), bundle_attrs(VersionAttributes(), record.attrs)
         before = self._query.record(key)
         metadata = bundle_metadata(record, are_listed=not self._share.sidecars)
         return Publication(

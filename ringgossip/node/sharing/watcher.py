@@ -281,7 +281,7 @@ class SharedFolder:
         reasons = {}
         for name, wal in islice(self.scanner.odd.lone_wals.items(), MAX_SKIPPED):
             record = None if self._names is None else self._names.records.listed(name)
-            if wal.inode not in being_read and (record is None or record.life.modified_ns < wal.mtime):
+            if wal.inode not in being_read and (record is None or record.attrs.modified_ns < wal.mtime):
                 reasons[f"{name}-wal"] = (
                     "it may have the last games of a database that was renamed or deleted while it was open"
                 )
@@ -297,7 +297,7 @@ class SharedFolder:
         return {
             record.name: f"it is empty now, unlike version {record.sequence}, which stays"
             for record in records
-            if not record.is_jsonl and not record.life.renamed
+            if not record.is_jsonl and not record.attrs.renamed
         }
 
     def _poll_interval(self, scan: Scan, now: float) -> float:

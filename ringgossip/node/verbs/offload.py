@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.text import quoted
-from ringgossip.content.record import NO_LIFE, ArtifactKey
+from ringgossip.content.record import NO_ATTRS, ArtifactKey
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.folders.sharing.reading import Reading
 from ringgossip.kinds import KINDS
@@ -48,7 +48,7 @@ async def offload(
         source, name = await workers.call(partial(_source_and_name, engine, kind, original))
     key = ArtifactKey(kind, core.name, name.removesuffix("/") + "/" * original.is_folder)
     before = core.query.record(key)
-    life = NO_LIFE if before is None or before.withdrawn else before.life
+    attrs = NO_ATTRS if before is None or before.withdrawn else before.attrs
     candidates = core.query.offload_plan(key, copies, force)
     try:
         await workers.call(original.require_unused)
@@ -60,7 +60,7 @@ async def offload(
 
     # Reuse the metadata and retention settings, so that an unchanged file needs only an amendment.
     metadata = {} if before is None else before.metadata
-    versions = life.versions if life.versions > 1 or life.one_version else 0
+    versions = attrs.versions if attrs.versions > 1 or attrs.one_version else 0
     publication = Publication(
         kind,
         source,
@@ -69,7 +69,7 @@ async def offload(
         revive=False,
         reading=Reading(thorough=True),
         versions=versions,
-        lifetime=life.given_lifetime,
+        lifetime=attrs.given_lifetime,
         offloaded=True,
     )
     if dry_run:

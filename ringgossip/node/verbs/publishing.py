@@ -10,7 +10,7 @@ import trio
 
 from ringgossip.config.settings import check_terms
 from ringgossip.content.metadata import describe, is_folder_name
-from ringgossip.content.record import Life, Record, Scalar
+from ringgossip.content.record import Record, Scalar, VersionAttributes
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.net.thread_pools import Workers
@@ -264,7 +264,9 @@ class PublishingVerbs:
             ]:
                 with engine.together():
                     for record in left:  # Without a series, holders do not keep the last one.
-                        engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
+                        engine.perform(
+                            engine.core.expire(record, VersionAttributes(expired=True), trio.current_time())
+                        )
                 await trio.sleep(_COPIES_POLL)
             return {
                 "expired": sorted(old.key.text for old in records if engine.core.query.is_unlisted(old.key))

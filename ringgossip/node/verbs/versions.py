@@ -335,7 +335,7 @@ class VersionVerbs:
         for record in list(query.listed(kind)) if shares else ():
             if record.origin != self._engine.core.name or query.is_ours(record):
                 continue
-            if is_extract(record.key) or is_bundle(record) or record.life.offloaded or record.life.renamed:
+            if is_extract(record.key) or is_bundle(record) or record.attrs.offloaded or record.attrs.renamed:
                 continue
             is_back = any([await trio.Path(share.folder / record.name).exists() for share in shares])
             if is_back or query.winning_version([record]) is None:

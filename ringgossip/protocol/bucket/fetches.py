@@ -216,7 +216,7 @@ class Fetches:
             wishes = [BucketWanted(action, entry_of(record)) for action in actions]
             return [effect for wish in wishes for effect in self._unsent.say(fetcher, wish)]
         self._deadlines.cancel(("", key_hash))
-        turn = _Turn(self._urgency(record), self._ranks[key.kind], -record.life.published_at, key)
+        turn = _Turn(self._urgency(record), self._ranks[key.kind], -record.attrs.published_at, key)
         if self._ready.get(key) != turn:
             self._ready[key] = turn
             heappush(self._turns, turn)

@@ -36,7 +36,7 @@ class Gaps:
                 return of_held_step
             # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
             # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
-            is_needed = newest.withdrawn and (stored > 0 or newest.life.cutoff > 0)
+            is_needed = newest.withdrawn and (stored > 0 or newest.attrs.cutoff > 0)
             return newest if is_needed and stored < newest.sequence else None
         current = self._placement.current_version(newest)
         if current is None or stored > current.sequence or self._contents.has(current):
@@ -61,7 +61,7 @@ class Gaps:
         held = self._kept(newest)
         if (latest := self._latest_usable(lacking)) is not None:
             held.append(latest)
-        after = max(self._contents.sequence(lacking.key), lacking.life.since)
+        after = max(self._contents.sequence(lacking.key), lacking.attrs.since)
         needed = [record for record in held if record.sequence > after or record == lacking]
         return min(needed, key=lambda record: record.sequence, default=None)
 
@@ -70,7 +70,7 @@ class Gaps:
         record = self._saves.version(end.key.hash)
         if record is None or end.sequence != record.sequence + 1:
             return None
-        if not (end.withdrawn and self._catalog.is_rotated_out(end)) or end.life.renamed:
+        if not (end.withdrawn and self._catalog.is_rotated_out(end)) or end.attrs.renamed:
             return None  # It was not rotated away.
         is_missing = self._contents.sequence(record.key) < record.sequence
         return record if is_missing and self._inventory.holds(record) else None
@@ -90,7 +90,7 @@ class Gaps:
     def _lacking_earlier(self, newest: Record) -> Record | None:
         """Return a kept version that the bucket is not known to have."""
         for record in self._kept(newest):
-            if record.sequence > newest.life.since and not self._contents.has_exactly(record):
+            if record.sequence > newest.attrs.since and not self._contents.has_exactly(record):
                 return record
         return None
 
@@ -116,6 +116,6 @@ class Gaps:
         for record, claims in held.items():
             later = {other.root for other in known if other.sequence > record.sequence}
             is_history = Claim.LAST_VERSIONS in claims and Claim.PREDECESSOR not in claims
-            if is_history and len(later) < newest.life.versions:
+            if is_history and len(later) < newest.attrs.versions:
                 history.append(record)
         return history

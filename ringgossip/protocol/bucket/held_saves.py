@@ -110,7 +110,7 @@ class HeldSaves:
         if not self.is_missing(record):
             self._end_turn(self._hold_of[key_hash], record)
             return
-        has_begun_anew = record.sequence <= (self._catalog.get(record.key) or record).life.since
+        has_begun_anew = record.sequence <= (self._catalog.get(record.key) or record).attrs.since
         if has_begun_anew or not (record.withdrawn or self._inventory.holds(record)):
             self.leave(key_hash)
 

@@ -76,7 +76,7 @@ class JointSteps:
             return None
         step = self._steps.of(record)
         if record.withdrawn:
-            return step if record.life.partners else None  # What the user has ended does not wait.
+            return step if record.attrs.partners else None  # What the user has ended does not wait.
         if not self._inventory.holds(record):
             return None  # The caller pulls it.
         if step is not None:

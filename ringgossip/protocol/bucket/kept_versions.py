@@ -96,7 +96,7 @@ class KeptVersions:
             return self._describe(key_hash, now)
         if contents.sequence(newest.key) > known.sequence and descent(known, newest).may_lack_data:
             return self._describe(key_hash, now)  # The bucket may have kept another version since.
-        kept = [record for record in contents.kept(key_hash) if record.sequence > newest.life.since]
+        kept = [record for record in contents.kept(key_hash) if record.sequence > newest.attrs.since]
         rivals = [
             record
             for record in dict.fromkeys((known, *kept))

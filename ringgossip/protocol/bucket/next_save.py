@@ -79,7 +79,7 @@ class NextSave:
 
     def _can_upload(self, record: Record, now: float) -> bool:
         newest = self._catalog.get(record.key)
-        if newest is None or self._catalog.unlisted(newest) or record.sequence <= newest.life.since:
+        if newest is None or self._catalog.unlisted(newest) or record.sequence <= newest.attrs.since:
             return False
         return self._is_due(record, now)
 
@@ -125,7 +125,7 @@ class NextSave:
 
     def _is_of_step(self, record: Record) -> bool:
         """Return whether this is a model that the mirror of a single machine has saved under a new name."""
-        is_new_name = record.sequence == record.life.since + 1 and not record.withdrawn
+        is_new_name = record.sequence == record.attrs.since + 1 and not record.withdrawn
         return (
             record.kind == "models"
             and is_new_name

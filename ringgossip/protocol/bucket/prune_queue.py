@@ -61,7 +61,7 @@ class PruneQueue:
 
     def interrupted(self, record: Record) -> None:
         """Handle a version whose upload has failed."""
-        if self._is_enabled and not (KINDS[record.kind].live or record.withdrawn or record.life.offloaded):
+        if self._is_enabled and not (KINDS[record.kind].live or record.withdrawn or record.attrs.offloaded):
             put_newest(self._interrupted, record, None, _MAX_STORED)
 
     def uploaded(self, record: Record) -> None:
@@ -70,7 +70,7 @@ class PruneQueue:
         if self._is_enabled and not record.withdrawn:
             put_newest(self._stored, record.key.hash, record, _MAX_STORED)
         earlier = self._saves.pop(record.key.hash, [])
-        if not record.withdrawn and (record.life.partners or index_of(record.name)):
+        if not record.withdrawn and (record.attrs.partners or index_of(record.name)):
             put_newest(self._saves, record.key.hash, [record, *earlier][:_MAX_SAVES], _MAX_STORED)
 
     def base_added(self, record: Record) -> None:
@@ -96,7 +96,7 @@ class PruneQueue:
     def _is_abandoned(self, record: Record) -> bool:
         """Return whether a version has expired, or the bucket has one that replaces it."""
         newest = self._catalog.with_key_hash(record.key.hash)
-        if newest is None or newest.life.pinned or self._flags.is_pinned(newest.key):
+        if newest is None or newest.attrs.pinned or self._flags.is_pinned(newest.key):
             return False
         if self._is_expired(newest):
             return not self._successors.are_missing(newest)
@@ -138,7 +138,7 @@ class PruneQueue:
 
     def _job_for(self, key_hash: bytes) -> Prune | None:
         newest = self._catalog.with_key_hash(key_hash)
-        if newest is None or newest.life.pinned or self._flags.is_pinned(newest.key):
+        if newest is None or newest.attrs.pinned or self._flags.is_pinned(newest.key):
             return None
         if not self._is_responsible(newest):
             return None
@@ -163,7 +163,7 @@ class PruneQueue:
 
     def _in_last_whole_save(self, stored: Record) -> Record | None:
         """Return a file's version in the last save that the bucket is known to have whole."""
-        if not (stored.life.partners or index_of(stored.name)):
+        if not (stored.attrs.partners or index_of(stored.name)):
             return stored
 
         def listed(name: str) -> Record | None:
@@ -175,7 +175,7 @@ class PruneQueue:
             if (newest := listed(name)) is None:
                 return []
             known = filter(None, (self._newest_stored(newest), *self._saves.get(newest.key.hash, ())))
-            return [record for record in dict.fromkeys(known) if record.sequence > newest.life.since]
+            return [record for record in dict.fromkeys(known) if record.sequence > newest.attrs.since]
 
         index = listed(name) if (name := index_of(stored.name)) else None
         if index is None or save_of(index) is None:

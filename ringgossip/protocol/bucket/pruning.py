@@ -38,7 +38,7 @@ class Chain(NamedTuple):
 
 def bases_to_leave(newest: Record) -> int:
     """Return how many chains of a listed artifact always stay."""
-    return max(_MIN_BUNDLES if is_bundle(newest) else MIN_BASES, newest.life.versions)
+    return max(_MIN_BUNDLES if is_bundle(newest) else MIN_BASES, newest.attrs.versions)
 
 
 def goes_at_expiry(kind: str) -> bool:
@@ -50,9 +50,9 @@ def is_spared(record: Record, newest: Record, expired: bool) -> bool:
     """Return whether a version's chain must stay: it was offloaded, or an older model has replaced it."""
     if expired:
         return outlasts_expiry(record, newest)
-    if record.sequence == newest.life.went_back_from:
+    if record.sequence == newest.attrs.went_back_from:
         return True
-    return descent(record, newest) is Descent.OFFLOADED and record.sequence > newest.life.since
+    return descent(record, newest) is Descent.OFFLOADED and record.sequence > newest.attrs.since
 
 
 def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Collection[int]) -> list[int]:

@@ -63,11 +63,11 @@ class Successors:
         catalog = self._catalog
         if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
             end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
-        if end.withdrawn and end.life.partners:
+        if end.withdrawn and end.attrs.partners:
             return self._awaits_stated_successors(end)
         if self._awaits_new_shards(end):
             return True
-        is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_rotated_out(end))
+        is_renamed = catalog.is_renamed(end) or (end.attrs.renamed and catalog.is_rotated_out(end))
         if not (is_renamed or catalog.is_rotated_out(end)):
             return False
         if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
@@ -128,7 +128,7 @@ class Successors:
             possible = self._group(_MIRRORED, with_ends=False)
         else:
             own = self._group(end.origin, with_ends=False)
-            possible = (other for other in own if other.life.published_at < end.life.published_at)
+            possible = (other for other in own if other.attrs.published_at < end.attrs.published_at)
         listed = (other for other in possible if other.kind == end.kind and not self._catalog.unlisted(other))
         return any(map(self._is_held, filterfalse(self.has_content, listed)))
 
@@ -154,7 +154,7 @@ class Successors:
     def _awaits_new_shards(self, end: Record) -> bool:
         """Return whether a model has expired for one in another number of files, which the bucket lacks."""
         name = index_of(end.name) or f"{end.name}.index.json"
-        if not (end.life.expired and name.endswith(INDEXES)):
+        if not (end.attrs.expired and name.endswith(INDEXES)):
             return False
         catalog = self._catalog
         index = catalog.get(end.key._replace(name=name))
@@ -168,9 +168,9 @@ class Successors:
         if other.kind != end.kind or is_bundle(other) or is_marker_for_data(other, end):
             return Presence.NONE
         is_rotated = _is_rotated(end)
-        if is_rotated and not is_renamed and position(other)[0] < end.life.position:
+        if is_rotated and not is_renamed and position(other)[0] < end.attrs.position:
             return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
-        if lacks_parts(other.life.parts, of=end.life.parts):
+        if lacks_parts(other.attrs.parts, of=end.attrs.parts):
             return Presence.NONE  # A killed save.
         if self._catalog.unlisted(other):
             # A bucket that never catches up has only expired names. The last one to expire stays.
@@ -181,7 +181,7 @@ class Successors:
             replaces = is_own
             is_stored = self._contents.has(other)
         else:
-            replaces = (is_own or is_rotated or bool(other.life.newest)) and not other.life.pinned
+            replaces = (is_own or is_rotated or bool(other.attrs.newest)) and not other.attrs.pinned
             is_stored = self.has_content(other)
         if not replaces:
             return Presence.NONE
@@ -190,12 +190,12 @@ class Successors:
     def has_content(self, newest: Record) -> bool:
         """Return whether the bucket's newest record of an artifact is a version of its present life."""
         last_version = newest.sequence - 1 if newest.withdrawn else newest.sequence
-        return newest.life.since < self._contents.sequence(newest.key) <= last_version
+        return newest.attrs.since < self._contents.sequence(newest.key) <= last_version
 
     def _expired_later(self, other: Record, end: Record) -> bool:
         if other.origin != end.origin or not (end.withdrawn and other.withdrawn):
             return False
-        return other.life.published_at > end.life.published_at and self._catalog.is_rotated_out(other)
+        return other.attrs.published_at > end.attrs.published_at and self._catalog.is_rotated_out(other)
 
     def target(self, pointer: Record) -> Presence:
         """Return whether the bucket has a pointer's target; `NONE` if there is none that it will get."""

@@ -480,7 +480,7 @@ class Uploads:
         if record.kind != "models" or record.withdrawn or not self._claims.is_busy(writer, now):
             return False
         held = self._replica_map.latest_sequences(record.key.hash).get(writer, 0)
-        return held > max(self._contents.sequence(record.key), record.life.since)
+        return held > max(self._contents.sequence(record.key), record.attrs.since)
 
     def _pull(self, record: Record, now: float) -> Out:
         if not self._holders.may_receive(self._me, record):
@@ -539,7 +539,7 @@ class Uploads:
             return Length.SHORT
         if not KINDS[record.kind].live or record.is_folder or self._gaps.is_earlier(record):
             return Length.LONG
-        has_base = self._contents.sequence(record.key) > record.life.since
+        has_base = self._contents.sequence(record.key) > record.attrs.since
         return Length.SHORT if has_base and record.key.hash not in self._discovery.damaged else Length.LONG
 
     def _upload(self, record: Record, now: float) -> Out:

@@ -433,7 +433,7 @@ class AntiEntropy:
         """Yield the listed records, the latest arrivals first, and what can end one of them."""
         catalog, names = self._catalog, set[str]()
         for record in reversed(list(catalog.records(kind))):
-            if record.series and catalog.unlisted(record) and record.life.cutoff:
+            if record.series and catalog.unlisted(record) and record.attrs.cutoff:
                 yield record
             elif record.name not in names and not catalog.unlisted(record):
                 names.add(record.name)

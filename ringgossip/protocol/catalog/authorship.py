@@ -43,16 +43,16 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_mirrored, is_older, mirror_series
 from ringgossip.content.record import (
-    NO_LIFE,
+    NO_ATTRS,
     ArtifactKey,
-    Life,
     Record,
+    VersionAttributes,
     anchor_of,
     dropped_protections,
     make_record,
     publication_of,
 )
-from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
+from ringgossip.content.sidecars import bundle_attrs, bundle_key, is_bundle
 from ringgossip.errors import UsageError
 from ringgossip.events import ProtectionDropped
 from ringgossip.identity.certificate import allows
@@ -154,7 +154,7 @@ class Authorship:
 
     def publish(self, draft: Draft, now: float) -> Out:
         """Number, sign and persist a publication."""
-        needs_catalog = self._fresh or (draft.life.preexisting and not draft.amends)
+        needs_catalog = self._fresh or (draft.attrs.preexisting and not draft.amends)
         if needs_catalog and (not self.is_past_first_exchange or self._is_reading(draft.kind, draft.name)):
             if len(self._held_back) + len(self._unread) >= 100_000:
                 reason = "too many publications wait for the first exchange"
@@ -162,18 +162,18 @@ class Authorship:
             (self._unread if self.is_past_first_exchange else self._held_back).append(draft)
             return self.wake(now)
         self._is_expired = self._has_token_expired(now)
-        if not draft.life.published_at:
-            draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
+        if not draft.attrs.published_at:
+            draft = replace(draft, attrs=draft.attrs._replace(published_at=int(1000 * self._wall(now))))
         key = ArtifactKey(draft.kind, self._signer.certificate.name, draft.name)
         queue = self._queues.setdefault(key, _PublishQueue())
         queue.waiting.append(with_offload_mark(draft))
         return self._write_next(key, queue)
 
-    def amend(self, ticket: int, record: Record, life: Life, now: float) -> Out:
-        """Give our newest version of an artifact the retention terms of `life`."""
-        out = self.publish(replace(draft_of(ticket, record), life=life, amends=True), now)
+    def amend(self, ticket: int, record: Record, attrs: VersionAttributes, now: float) -> Out:
+        """Give our newest version of an artifact the retention terms of `attrs`."""
+        out = self.publish(replace(draft_of(ticket, record), attrs=attrs, amends=True), now)
         if (bundle := self._bundle_of(record.key)) is not None:
-            out += self.amend(REPUBLICATION, bundle, bundle_life(bundle.life, life), now)
+            out += self.amend(REPUBLICATION, bundle, bundle_attrs(bundle.attrs, attrs), now)
         return out
 
     def pin(self, ticket: int, record: Record, pinned: bool, now: float) -> Out:
@@ -182,13 +182,13 @@ class Authorship:
         A version that only its pin has kept expires at once, so the bucket never stores the amendment. A
         cluster that starts from the bucket would keep it pinned forever. So we also sign its end.
         """
-        life = record.life._replace(pinned=pinned)
-        is_by_count = self._catalog.cutoffs.ends_by_count(record, life)
-        is_due = is_by_count or 0 < life.expires_at <= self._catalog.expired_until
+        attrs = record.attrs._replace(pinned=pinned)
+        is_by_count = self._catalog.cutoffs.ends_by_count(record, attrs)
+        is_due = is_by_count or 0 < attrs.expires_at <= self._catalog.expired_until
         ends = is_due and not (self._catalog.unlisted(record) or self.is_busy(record.key))
-        out = self.amend(ticket, record, life, now)
+        out = self.amend(ticket, record, attrs, now)
         if ends:
-            end = Life(expired=True, series=record.series if is_by_count else 0)
+            end = VersionAttributes(expired=True, series=record.series if is_by_count else 0)
             out += self.withdraw(REPUBLICATION, record.key, now, end)
         return out
 
@@ -196,7 +196,7 @@ class Authorship:
         """Sign that a version's file has another name now, unless the name has a later version."""
         if self._catalog.get(record.key) != record or self.is_busy(record.key) or not self.ready:
             return []
-        return self.amend(REPUBLICATION, record, record.life._replace(renamed=True), now)
+        return self.amend(REPUBLICATION, record, record.attrs._replace(renamed=True), now)
 
     def _bundle_of(self, key: ArtifactKey) -> Record | None:
         bundle = self._catalog.get(bundle_key(key))
@@ -224,9 +224,9 @@ class Authorship:
             return None
         return _too_full(key, too_full.losses)
 
-    def _note_dropped(self, record: Record, wanted: Life) -> Out:
+    def _note_dropped(self, record: Record, wanted: VersionAttributes) -> Out:
         """Remember what a record had no room for. A growing file logs each loss once, not at each version."""
-        losses = dropped_protections(wanted, record.life)
+        losses = dropped_protections(wanted, record.attrs)
         if not losses:
             return []
         before = self._too_full[record.key].losses if record.key in self._too_full else ()
@@ -245,7 +245,7 @@ class Authorship:
 
     def note_going_back(self, record: Record) -> None:
         """Note a new or restored record for `models_gone_back`."""
-        if record.store == self._store and record.life.went_back_from:
+        if record.store == self._store and record.attrs.went_back_from:
             self._gone_back[record.key] = None
         else:
             self._gone_back.pop(record.key, None)
@@ -278,7 +278,7 @@ class Authorship:
         """Return whether any record is being written."""
         return bool(self._queues)
 
-    def withdraw(self, ticket: int, key: ArtifactKey, now: float, end: Life = NO_LIFE) -> Out:
+    def withdraw(self, ticket: int, key: ArtifactKey, now: float, end: VersionAttributes = NO_ATTRS) -> Out:
         """Publish a withdrawal of one of our artifacts. A later publication starts a new history.
 
         With `end.expired`, holders also remove their replicas. With `end.renamed`, the history goes on.
@@ -291,7 +291,7 @@ class Authorship:
             return [PublishRefused(ticket, f"nobody has published {key.text}: see `ringgossip artifacts`")]
         draft = Draft(
             ticket, key.kind, key.name, known.size, known.chunk_size, known.root, known.metadata,
-            withdrawn=True, life=end,
+            withdrawn=True, attrs=end,
         )  # fmt: skip
         # The sidecars go first: after a crash in between, the caller withdraws the artifact again.
         bundle = self._bundle_of(key)
@@ -304,10 +304,12 @@ class Authorship:
         known = self._catalog.get(key)
         if self.is_busy(key) or (known is not None and not self._catalog.unlisted(known)):
             return []
-        last = max(part.life.published_at for part in (record, self._bundle_of(record.key) or record))
-        end = Life(expired=True, series=record.series, cutoff=last + 1, history_from=int(keeps_history))
+        last = max(part.attrs.published_at for part in (record, self._bundle_of(record.key) or record))
+        end = VersionAttributes(
+            expired=True, series=record.series, cutoff=last + 1, history_from=int(keeps_history)
+        )
         stamp = LEFTOVER_STAMP if known is None else known.stamp  # It must not hide an author that returns.
-        draft = replace(draft_of(REPUBLICATION, record), withdrawn=True, life=end, forced=True, stamp=stamp)
+        draft = replace(draft_of(REPUBLICATION, record), withdrawn=True, attrs=end, forced=True, stamp=stamp)
         return self.publish(draft, now)
 
     def end_older(self, ticket: int, key: ArtifactKey, up_to: int, now: float) -> Out:
@@ -318,7 +320,7 @@ class Authorship:
         if not 0 < up_to < known.sequence:
             reason = f"--up-to must name a version before the newest, which is {known.sequence}"
             return [PublishRefused(ticket, reason)]
-        return self.amend(ticket, known, known.life._replace(since=up_to), now)
+        return self.amend(ticket, known, known.attrs._replace(since=up_to), now)
 
     def _write_next(self, key: ArtifactKey, queue: _PublishQueue) -> Out:
         """Answer the queued drafts in order, up to the first that needs a record written."""
@@ -346,7 +348,7 @@ class Authorship:
             if is_found_again(known, draft) and not (KINDS[key.kind].live or self._catalog.unlisted(known)):
                 draft = restating(known, draft)
             return self._write(key, draft, known, queue)
-        is_offload = draft.life.offloaded or requested.life.has_offloaded_games
+        is_offload = draft.attrs.offloaded or requested.attrs.has_offloaded_games
         if is_offload and not draft.amends and known.root == draft.root:
             queue.waiting.appendleft(_offload_amendment(known, draft))
             return []
@@ -368,7 +370,7 @@ class Authorship:
         has_new_stamp = is_version and draft.stamp is None
         if has_new_stamp and self._blind is not None and not KINDS[key.kind].live:
             self._blind[key] = None
-        out = self._note_dropped(record, draft.life)
+        out = self._note_dropped(record, draft.attrs)
         if not is_version and known is not None and known.store != self._store:
             # It gets our store id, but its file was never here.
             return [*out, *self._flags.mark_detached(key, record.sequence), Persist(record)]
@@ -431,16 +433,16 @@ class Authorship:
             withdrawn=draft.withdrawn,
             above=known if is_at_maximum else None,
         )
-        record = sign(life=draft.life._replace(anchor=0))
+        record = sign(attrs=draft.attrs._replace(anchor=0))
         if draft.scanned and known is not None and self._may_be_routine(known, record):
-            return sign(life=draft.life._replace(anchor=anchor_of(known)))
+            return sign(attrs=draft.attrs._replace(anchor=anchor_of(known)))
         return record
 
     def _completed(self, key: ArtifactKey, draft: Draft, known: Record | None) -> Draft:
         """Return a draft with its terms, its epoch, and what it inherits."""
         if not (draft.amends or draft.withdrawn):
             draft = self._with_terms(
-                replace(draft, life=draft.life._replace(pinned=draft.life.pinned or draft.restores))
+                replace(draft, attrs=draft.attrs._replace(pinned=draft.attrs.pinned or draft.restores))
             )
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
@@ -460,14 +462,14 @@ class Authorship:
         is_live = KINDS[key.kind].live
         if draft.withdrawn and not is_live:
             self._resumed.pop(key, None)  # A mirror goes through names without end.
-        is_resumed = known is not None and self._resumed.get(key) == draft.life.resumed_at
+        is_resumed = known is not None and self._resumed.get(key) == draft.attrs.resumed_at
         if is_resumed or draft.amends or draft.withdrawn or not (is_live or may_begin_run(known, draft)):
             return draft
         # Any start may follow a restore, and we may pass the lost sequences before we hear of them.
-        self._resumed[key] = draft.life.published_at
+        self._resumed[key] = draft.attrs.published_at
         last = 0 if known is None else known.sequence
-        life = draft.life.resumed(last)
-        return replace(draft, life=life if is_live else life._replace(earlier_runs=b""))
+        attrs = draft.attrs.resumed(last)
+        return replace(draft, attrs=attrs if is_live else attrs._replace(earlier_runs=b""))
 
     def on_record_archived(self, key: ArtifactKey) -> None:
         """Forget a name that has ended. If it is used again, that version begins a run."""
@@ -480,12 +482,14 @@ class Authorship:
     def _stamp(self, key: ArtifactKey, draft: Draft, known: Record | None) -> int:
         if draft.stamp is not None:
             return draft.stamp
-        if known is not None and (draft.amends or draft.restores or draft.life.expired or draft.life.renamed):
+        if known is not None and (
+            draft.amends or draft.restores or draft.attrs.expired or draft.attrs.renamed
+        ):
             return known.stamp  # These never change whose version counts.
-        rival = self._top(key.kind, key.name) if draft.life.preexisting else None
+        rival = self._top(key.kind, key.name) if draft.attrs.preexisting else None
         if rival is not None and rival.origin != key.origin:
             is_copy = draft.is_undated and (rival.root, rival.metadata) == (draft.root, dict(draft.metadata))
-            if is_copy or is_leftover(draft.life, rival):
+            if is_copy or is_leftover(draft.attrs, rival):
                 return LEFTOVER_STAMP
         return self._catalog.stamp_after(key.kind, key.name)
 
@@ -502,16 +506,16 @@ class Authorship:
 
     def _is_own_leftover(self, known: Record, draft: Draft) -> bool:
         """Return whether a draft is a leftover beside a version of ours that is not from this file."""
-        if not draft.life.preexisting or draft.amends or draft.forced or KINDS[known.kind].has_games:
+        if not draft.attrs.preexisting or draft.amends or draft.forced or KINDS[known.kind].has_games:
             return False
-        if KINDS[known.kind].appends and draft.life.modified_ns >= known.life.modified_ns:
+        if KINDS[known.kind].appends and draft.attrs.modified_ns >= known.attrs.modified_ns:
             return False  # A log may have grown while that version was being published.
         if known.root == draft.root or self._catalog.unlisted(known) is Unlisted.NOT_PERMITTED:
             return False
         is_from_elsewhere = self._is_detached(known) or is_rollback(known) or has_gone_back(draft, known)
-        is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) is not Unlisted.RETIRED
+        is_valid = known.attrs.published_at > 0 and self._catalog.unlisted(known) is not Unlisted.RETIRED
         # A restore may give the old bytes a new mtime.
-        is_old = is_leftover(draft.life, known) or self._flags.is_overtaken_content(known.key, draft.root)
+        is_old = is_leftover(draft.attrs, known) or self._flags.is_overtaken_content(known.key, draft.root)
         return is_from_elsewhere and is_valid and is_old
 
     def _same(self, known: Record, draft: Draft) -> bool:
@@ -520,14 +524,14 @@ class Authorship:
         if draft.withdrawn:
             return known.withdrawn
         if draft.amends:
-            return known.life == draft.life or bool(unlisted)
+            return known.attrs == draft.attrs or bool(unlisted)
         if not draft.revive and was_rolled_back(known, draft.root):
             return True
         if known.withdrawn or unlisted is Unlisted.EXPIRED:
             return self._stays_ended(known, draft)
         if unlisted:
             return False  # The record was signed with revoked credentials; a new signature relists it.
-        if known.life.renamed and not draft.life.renamed:
+        if known.attrs.renamed and not draft.attrs.renamed:
             return False  # The file has its old name again.
         if draft.revive and self._is_worth_repeating(known, draft):
             return False
@@ -540,12 +544,12 @@ class Authorship:
         """Return whether a draft is only the file whose name we have ended, found again."""
         if draft.revive or end.root != draft.root:
             return False
-        if KINDS[end.kind].has_games and end.withdrawn and end.life.renamed and end.store == self._store:
+        if KINDS[end.kind].has_games and end.withdrawn and end.attrs.renamed and end.store == self._store:
             return False  # The file has its old name again, and the other one is about to end.
-        if draft.life.preexisting and self._is_detached(end):
+        if draft.attrs.preexisting and self._is_detached(end):
             return True  # It came with a new machine's image.
-        is_by_mirror = end.life.expired or (is_mirrored(end) and self._catalog.cutoffs.is_cut_off(end))
-        is_back_in_mirror = is_by_mirror and draft.life.series == mirror_series(draft.kind, draft.name)
+        is_by_mirror = end.attrs.expired or (is_mirrored(end) and self._catalog.cutoffs.is_cut_off(end))
+        is_back_in_mirror = is_by_mirror and draft.attrs.series == mirror_series(draft.kind, draft.name)
         return not is_back_in_mirror
 
     def _is_worth_repeating(self, known: Record, draft: Draft) -> bool:
@@ -554,13 +558,13 @@ class Authorship:
         if not is_live and self._catalog.latest(known.kind, known.name) != known:
             return True  # Another node published this name later; publishing makes ours current again.
         if (
-            known.life.preexisting
-            and not draft.life.preexisting
+            known.attrs.preexisting
+            and not draft.attrs.preexisting
             and (self.is_unaware_of_catalog or not is_live)
         ):
             # Sign that it is deliberate now: an earlier end of it may turn up, or a reader have a newer file.
             return True
-        return known.life.versions != draft.life.versions or known.life.lifetime != draft.life.lifetime
+        return known.attrs.versions != draft.attrs.versions or known.attrs.lifetime != draft.attrs.lifetime
 
     def record_persisted(self, record: Record) -> int | None:
         """Mark a record as persisted and return its ticket. Call `start_next` once it is in the catalog."""
@@ -608,15 +612,15 @@ class Authorship:
     def _is_from_backup(self, ours: Record, lost: Record) -> bool:
         """Return whether a restored store had published `ours` before `lost`, and not since the restore."""
         if ours.store == lost.store:
-            return ours.life.published_at <= lost.life.published_at
+            return ours.attrs.published_at <= lost.attrs.published_at
         # A replacement may have run between backup and restore. A fresh store is later, whatever its clock.
-        if self._fresh or ours.signer != lost.signer or is_leftover(lost.life, ours):
+        if self._fresh or ours.signer != lost.signer or is_leftover(lost.attrs, ours):
             return False
-        return 0 < ours.life.published_at < lost.life.published_at
+        return 0 < ours.attrs.published_at < lost.attrs.published_at
 
     def _had_ended(self, ours: Record, earlier: Record) -> bool:
         """Return whether the first scan would not have published `ours`, had it known `earlier`."""
-        is_only_found = ours.life.preexisting and not ours.life.pinned and not ours.withdrawn
+        is_only_found = ours.attrs.preexisting and not ours.attrs.pinned and not ours.withdrawn
         has_ended = self._catalog.unlisted(earlier) in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
         return is_only_found and has_ended and ours.root == earlier.root and not KINDS[ours.kind].live
 
@@ -632,11 +636,15 @@ class Authorship:
             return []
         if rival.signer == ours.signer and self._had_ended(ours, rival):
             series = rival.series if self._catalog.is_rotated_out(rival) else 0
-            end = Life(expired=self._catalog.unlisted(rival) is Unlisted.EXPIRED, renamed=rival.life.renamed)
+            end = VersionAttributes(
+                expired=self._catalog.unlisted(rival) is Unlisted.EXPIRED, renamed=rival.attrs.renamed
+            )
             return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
         if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
             return []
-        if not KINDS[ours.kind].live and (is_leftover(ours.life, rival) or self._is_from_backup(ours, rival)):
+        if not KINDS[ours.kind].live and (
+            is_leftover(ours.attrs, rival) or self._is_from_backup(ours, rival)
+        ):
             return self.publish(rollback_draft(REPUBLICATION, rival, rival, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), begun_again=True, forced=True, stamp=ours.stamp)
         return self.publish(draft, now) if self._inventory.holds(ours) else []
@@ -662,7 +670,7 @@ class Authorship:
             return self.publish(
                 replace(draft_of(REPUBLICATION, ours), forced=True, stamp=LEFTOVER_STAMP), now
             )
-        return self._judged(ours, now) if ours.life.preexisting else []
+        return self._judged(ours, now) if ours.attrs.preexisting else []
 
     def _outranks_later_save(self, ours: Record, rival: Record, now: float) -> bool:
         """Return whether ours counts only because we saved more often while we were cut off."""
@@ -684,12 +692,12 @@ class Authorship:
         ):
             return []
         draft = replace(draft_of(REPUBLICATION, ours), forced=True)
-        life = ours.life
-        if rival.withdrawn and rival.life.published_at > life.published_at:
+        attrs = ours.attrs
+        if rival.withdrawn and rival.attrs.published_at > attrs.published_at:
             return []  # It has the time of its end, which says nothing about the age of its file.
-        if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(life, rival):
+        if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(attrs, rival):
             return self.publish(replace(draft, stamp=LEFTOVER_STAMP), now)
-        is_later = not life.preexisting and life.published_at > rival.life.published_at
+        is_later = not attrs.preexisting and attrs.published_at > rival.attrs.published_at
         return self.publish(draft, now) if is_later and is_older(ours, rival) else []
 
     def exchange_completed(self, now: float) -> Out:
@@ -731,10 +739,10 @@ class Authorship:
 def _offload_amendment(known: Record, draft: Draft) -> Draft:
     """Return the amendment that marks our newest version as offloaded."""
     if KINDS[known.kind].has_games:
-        return replace(draft, life=known.life._replace(has_offloaded_games=True), amends=True)
+        return replace(draft, attrs=known.attrs._replace(has_offloaded_games=True), amends=True)
     # A `newest` rule may have come or gone since, which decides whether it stays for good.
-    series = known.series if known.life.newest or known.life.cutoff else draft.life.series
-    return replace(draft, life=known.life._replace(offloaded=True, series=series), amends=True)
+    series = known.series if known.attrs.newest or known.attrs.cutoff else draft.attrs.series
+    return replace(draft, attrs=known.attrs._replace(offloaded=True, series=series), amends=True)
 
 
 def _too_full(key: ArtifactKey, losses: tuple[str, ...]) -> Problem:

@@ -39,9 +39,9 @@ def _is_prefix(record: Record, delivered: Entry | None) -> bool:
 def _may_have_other_name(local: Record, winner: Record | None, delivered: Entry | None) -> bool:
     """A rotation has emptied a path. While its next file is on the way, the old games must not return."""
     if winner is None or local.sequence >= winner.sequence:
-        return local.life.renamed
+        return local.attrs.renamed
     is_earlier_file = descent(local, winner) is Descent.NEW_EPOCH
-    return local.life.renamed or (delivered is None and is_earlier_file)
+    return local.attrs.renamed or (delivered is None and is_earlier_file)
 
 
 ANY_AUTHOR = ""  # as the `origin` of a `Slot`
@@ -218,7 +218,7 @@ class Choice:
         """Return whether a version's author has been running since it signed. `boot` is a start's time."""
         peer = self._membership.peer_named(record.origin)
         member = None if peer is None else self._membership.member(peer)
-        return member is not None and member.boot * 1000 <= record.life.published_at
+        return member is not None and member.boot * 1000 <= record.attrs.published_at
 
     def versions_by_author(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
@@ -227,14 +227,14 @@ class Choice:
         # This node's own databases are on this machine already; a second path would count their games twice.
         skipped = self._name if KINDS[slot.kind].has_games else ""
         others = (record for record in self.listed(slot) if record.origin != skipped)
-        return [record for record in others if not is_bundle(record) and not record.life.renamed]
+        return [record for record in others if not is_bundle(record) and not record.attrs.renamed]
 
     def is_current_name(self, key: ArtifactKey) -> bool:
         """Return whether a name has neither ended nor lost its file to a rename."""
         if self._catalog.is_unlisted(key):
             return False
         newest = self._catalog.get(key)
-        return newest is None or not newest.life.renamed
+        return newest is None or not newest.attrs.renamed
 
     def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:
         """Return the authors whose data is missing because `shown` has their path."""
@@ -259,9 +259,9 @@ class Choice:
             is_living = self.is_living(record.origin, now)
             is_ours = record.origin == self._name
             # We do not download what we have offloaded, so it cannot refill a path that the user has emptied.
-            can_fill_path = not (is_ours and record.life.offloaded and is_emptied)
+            can_fill_path = not (is_ours and record.attrs.offloaded and is_emptied)
             is_here = ((all_here or has_path) and can_fill_path) or self.readable(record) is not None
-            return is_here, is_living, has_path, is_ours, record.life.published_at, record.origin
+            return is_here, is_living, has_path, is_ours, record.attrs.published_at, record.origin
 
         return [max(listed, key=rank)]
 
@@ -319,7 +319,7 @@ class Choice:
         has_expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED
         if has_expired and copy is None and self.winning_version(listed) is None:
             return Otherwise.REMOVE  # A delivery ends with its replica, so the guard decides about both.
-        if not listed and newest.life.renamed and not has_expired:
+        if not listed and newest.attrs.renamed and not has_expired:
             return Otherwise.RENAMED
         return Otherwise.LEAVE
 

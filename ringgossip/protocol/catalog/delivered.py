@@ -96,7 +96,7 @@ class Entry(NamedTuple):
 
     def was_taken(self, record: Record) -> bool:
         """Return whether a program took or deleted a version's content, and its name has not ended since."""
-        has_ended = record.key == self.key and self.sequence <= record.life.since
+        has_ended = record.key == self.key and self.sequence <= record.attrs.since
         marks = [self.root + self.target] if self.is_away else self.taken
         return taken_mark(record) in marks and not has_ended
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import position
-from ringgossip.content.record import EPOCH, Life, Record, is_jsonl_metadata, without_epoch
+from ringgossip.content.record import EPOCH, Record, VersionAttributes, is_jsonl_metadata, without_epoch
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.cluster_clock import MAX_SKEW
@@ -21,15 +21,15 @@ def draft_of(ticket: int, record: Record) -> Draft:
     """Return a draft that republishes this record."""
     return Draft(
         ticket, record.kind, record.name, record.size, record.chunk_size, record.root, record.metadata,
-        record.withdrawn, life=record.life, has_runs=bool(record.life.resumed_at),
+        record.withdrawn, attrs=record.attrs, has_runs=bool(record.attrs.resumed_at),
     )  # fmt: skip
 
 
 def with_offload_mark(draft: Draft) -> Draft:
-    """Give offloaded games their own mark. Their epoch protects them, so `Life.offloaded` stays unset."""
-    if not draft.life.offloaded or not KINDS[draft.kind].has_games:
+    """Give offloaded games their own mark. Their epoch protects them, so `attrs.offloaded` stays unset."""
+    if not draft.attrs.offloaded or not KINDS[draft.kind].has_games:
         return draft
-    return replace(draft, life=draft.life._replace(offloaded=False, has_offloaded_games=True))
+    return replace(draft, attrs=draft.attrs._replace(offloaded=False, has_offloaded_games=True))
 
 
 def following(known: Record, draft: Draft, unlisted: Unlisted, *, is_ended_by_mirror: bool = False) -> Draft:
@@ -38,20 +38,20 @@ def following(known: Record, draft: Draft, unlisted: Unlisted, *, is_ended_by_mi
     `is_ended_by_mirror` matters if that was another trainer's mirror, which leaves no trace in `known`.
     """
     # A renamed file's old name is withdrawn, but keeps its history.
-    is_old_name = known.withdrawn and known.life.renamed
+    is_old_name = known.withdrawn and known.attrs.renamed
     has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not is_old_name
-    life = _with_history(known, draft.life, has_ended)._replace(
-        history_from=draft.life.history_from and _history_from(known, has_ended and not is_ended_by_mirror),
-        deleted_games=known.life.deleted_games + draft.deletion.games,
-        deleted_since=max(known.life.deleted_since, draft.deletion.since),
+    attrs = _with_history(known, draft.attrs, has_ended)._replace(
+        history_from=draft.attrs.history_from and _history_from(known, has_ended and not is_ended_by_mirror),
+        deleted_games=known.attrs.deleted_games + draft.deletion.games,
+        deleted_since=max(known.attrs.deleted_since, draft.deletion.since),
     )
     if not (draft.withdrawn or has_ended):
-        life = life._replace(offloaded=_is_offloaded(known, draft))
+        attrs = attrs._replace(offloaded=_is_offloaded(known, draft))
     if draft.amends:
-        life = _of_amendment(known, draft, life)
+        attrs = _of_amendment(known, draft, attrs)
     elif not known.withdrawn:
-        life = _of_successor(known, draft, life)
-    draft = replace(draft, life=_sparing_offloaded(known, draft, life))
+        attrs = _of_successor(known, draft, attrs)
+    draft = replace(draft, attrs=_sparing_offloaded(known, draft, attrs))
     if draft.amends or draft.withdrawn:  # These have no content of their own.
         return replace(
             draft, size=known.size, chunk_size=known.chunk_size, root=known.root, metadata=known.metadata
@@ -59,84 +59,84 @@ def following(known: Record, draft: Draft, unlisted: Unlisted, *, is_ended_by_mi
     return draft
 
 
-def _with_history(known: Record, life: Life, has_ended: bool) -> Life:
+def _with_history(known: Record, attrs: VersionAttributes, has_ended: bool) -> VersionAttributes:
     """Carry on what every record of a name repeats: its last end, its author's runs, its series' cutoff."""
-    before = known.life
-    life = life._replace(
+    before = known.attrs
+    attrs = attrs._replace(
         since=known.sequence if has_ended else before.since,
         resumed_from=before.resumed_from,
         resumed_at=before.resumed_at,
         earlier_runs=before.earlier_runs,
-        has_offloaded_games=life.has_offloaded_games or (before.has_offloaded_games and not has_ended),
+        has_offloaded_games=attrs.has_offloaded_games or (before.has_offloaded_games and not has_ended),
     )
-    if before.cutoff > life.cutoff and life.series in (0, before.series):
-        return life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
-    return life
+    if before.cutoff > attrs.cutoff and attrs.series in (0, before.series):
+        return attrs._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
+    return attrs
 
 
 def _history_from(known: Record, has_ended: bool) -> int:
     """A script clears its folder by mistake, and saves the same names again: the history spans that end."""
-    is_ended_by_mirror = known.withdrawn and (known.life.history_from or known.life.undoable)
+    is_ended_by_mirror = known.withdrawn and (known.attrs.history_from or known.attrs.undoable)
     if has_ended and not is_ended_by_mirror:
         return known.sequence + 1
-    return known.life.history_from or known.life.since + 1
+    return known.attrs.history_from or known.attrs.since + 1
 
 
 def _is_offloaded(known: Record, draft: Draft) -> bool:
     """Return whether the new record carries the mark of an offload, which belongs to the content."""
     if draft.root == known.root:
-        return known.life.offloaded or draft.life.offloaded
+        return known.attrs.offloaded or draft.attrs.offloaded
     if draft.amends:
-        return known.life.offloaded  # It was drafted for an older version, and gets the content of `known`.
-    return draft.life.offloaded
+        return known.attrs.offloaded  # It was drafted for an older version, and gets the content of `known`.
+    return draft.attrs.offloaded
 
 
-def _of_amendment(known: Record, draft: Draft, life: Life) -> Life:
+def _of_amendment(known: Record, draft: Draft, attrs: VersionAttributes) -> VersionAttributes:
     """An amendment changes the terms, and keeps the times and the position of the publication."""
-    before = known.life
+    before = known.attrs
     if draft.root != known.root:
         # `unpin` has waited behind a `publish`. The new version must not get the old one's lifetime or save.
-        life = before._replace(pinned=life.pinned)
-    return life._replace(
-        since=max(life.since, draft.life.since),
+        attrs = before._replace(pinned=attrs.pinned)
+    return attrs._replace(
+        since=max(attrs.since, draft.attrs.since),
         # `withdraw --up-to` ends that part of the history too.
-        history_from=life.history_from
-        and (draft.life.since + 1 if draft.life.since > life.since else life.history_from),
-        published_at=before.published_at or life.published_at,
+        history_from=attrs.history_from
+        and (draft.attrs.since + 1 if draft.attrs.since > attrs.since else attrs.history_from),
+        published_at=before.published_at or attrs.published_at,
         modified_ns=before.modified_ns,
         preexisting=before.preexisting,
-        position=before.position or life.position,
-        renamed=before.renamed or (life.renamed and draft.root == known.root),  # It belongs to the content.
+        position=before.position or attrs.position,
+        renamed=before.renamed or (attrs.renamed and draft.root == known.root),  # It belongs to the content.
     )
 
 
-def _of_successor(known: Record, draft: Draft, life: Life) -> Life:
+def _of_successor(known: Record, draft: Draft, attrs: VersionAttributes) -> VersionAttributes:
     """A new version keeps the pin. A withdrawal also keeps what later decisions need of the last version."""
-    before = known.life
-    life = life._replace(pinned=life.pinned or before.pinned)
-    if life.expired and life.series:  # The name may return, as a copy or with a file added.
+    before = known.attrs
+    attrs = attrs._replace(pinned=attrs.pinned or before.pinned)
+    if attrs.expired and attrs.series:  # The name may return, as a copy or with a file added.
         modified_ns = before.modified_ns if known.is_folder else 0
-        return life._replace(position=position(known)[0], modified_ns=modified_ns)
-    if draft.withdrawn and not life.expired and known.expires_at:
+        return attrs._replace(position=position(known)[0], modified_ns=modified_ns)
+    if draft.withdrawn and not attrs.expired and known.expires_at:
         # Keep the original expiry time, so that withdrawing does not delay the removal of replicas.
-        return life._replace(published_at=before.published_at, lifetime=before.lifetime)
-    return life
+        return attrs._replace(published_at=before.published_at, lifetime=before.lifetime)
+    return attrs
 
 
-def _sparing_offloaded(known: Record, draft: Draft, life: Life) -> Life:
+def _sparing_offloaded(known: Record, draft: Draft, attrs: VersionAttributes) -> VersionAttributes:
     """Keep a name from expiring while it has an offloaded version: only listed names are repaired."""
-    before = known.life
-    is_same_offload = life.offloaded and (draft.amends or draft.root == known.root)
+    before = known.attrs
+    is_same_offload = attrs.offloaded and (draft.amends or draft.root == known.root)
     last_offloaded = before.last_offloaded
     if before.is_offloaded_for_good and not is_same_offload:
         last_offloaded = known.sequence
-    ends_name = draft.withdrawn and not life.renamed
-    if last_offloaded > life.since and not ends_name:
-        return life._replace(last_offloaded=last_offloaded).without_expiry()
-    life = life._replace(last_offloaded=0)
-    if is_same_offload and before.is_exempt and not life.given_lifetime:
-        return life.without_expiry()  # A rule that came after the offload does not end it.
-    return life
+    ends_name = draft.withdrawn and not attrs.renamed
+    if last_offloaded > attrs.since and not ends_name:
+        return attrs._replace(last_offloaded=last_offloaded).without_expiry()
+    attrs = attrs._replace(last_offloaded=0)
+    if is_same_offload and before.is_exempt and not attrs.given_lifetime:
+        return attrs.without_expiry()  # A rule that came after the offload does not end it.
+    return attrs
 
 
 def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone: bool) -> Draft:
@@ -167,25 +167,25 @@ def has_earlier_epoch(record: Record) -> bool:
     return "+" in str(record.metadata[EPOCH]) if record.is_jsonl else EPOCH in record.metadata
 
 
-def is_leftover(life: Life, rival: Record) -> bool:
+def is_leftover(attrs: VersionAttributes, rival: Record) -> bool:
     """Return whether a file with these times was found at startup, and must not displace `rival`."""
-    if not life.preexisting:
+    if not attrs.preexisting:
         return False
-    theirs = rival.life
-    if life.modified_ns // 10**6 > life.published_at + 1000 * MAX_SKEW:
+    theirs = rival.attrs
+    if attrs.modified_ns // 10**6 > attrs.published_at + 1000 * MAX_SKEW:
         return True  # Its time is in the future, and so says nothing about its age.
     if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
-        return life.modified_ns <= min(theirs.modified_ns, 10**6 * theirs.published_at)
+        return attrs.modified_ns <= min(theirs.modified_ns, 10**6 * theirs.published_at)
     # Records from older releases have no publication time. Keep their version current: that does less harm,
     # because the next change to our file replaces it anyway.
-    return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
+    return not theirs.published_at or attrs.modified_ns // 10**6 < theirs.published_at
 
 
 def is_found_again(known: Record, draft: Draft) -> bool:
     """Return whether a draft is the file of our newest version, which the first scan has found unchanged."""
-    is_only_found = draft.life.preexisting and not (draft.revive or draft.amends or draft.forced)
+    is_only_found = draft.attrs.preexisting and not (draft.revive or draft.amends or draft.forced)
     is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)
-    return is_only_found and is_equal and known.life.published_at > 0 and not draft.life.partners
+    return is_only_found and is_equal and known.attrs.published_at > 0 and not draft.attrs.partners
 
 
 def restating(known: Record, draft: Draft) -> Draft:
@@ -194,16 +194,16 @@ def restating(known: Record, draft: Draft) -> Draft:
     A trainer loses its data folder, and keeps its checkpoints. They are no new saves: each must still name
     its partners, which readers compare by time, and must neither pass nor fall behind another trainer's.
     """
-    before = known.life
-    life = draft.life._replace(
+    before = known.attrs
+    attrs = draft.attrs._replace(
         published_at=before.published_at,
         modified_ns=before.modified_ns,
         lifetime=before.lifetime,  # It counts from `published_at`, so a shorter one may be over already.
         lifetime_from=before.lifetime_from,
-        position=before.position or draft.life.position,
+        position=before.position or draft.attrs.position,
         partners=before.partners,
     )
-    return replace(draft, life=life, stamp=known.stamp, is_undated=False)
+    return replace(draft, attrs=attrs, stamp=known.stamp, is_undated=False)
 
 
 def takes_name_back(ours: Record, latest: Record | None) -> bool:
@@ -222,13 +222,13 @@ def has_gone_back(draft: Draft, known: Record) -> bool:
     """Return whether a finished file is older than the one from which we made our newest version."""
     if known.withdrawn or KINDS[known.kind].live or is_rollback(known):
         return False
-    return draft.life.modified_ns < min(known.life.modified_ns, 10**6 * known.life.published_at)
+    return draft.attrs.modified_ns < min(known.attrs.modified_ns, 10**6 * known.attrs.published_at)
 
 
 def is_clearly_later(rival: Record, ours: Record, wall: float) -> bool:
     """Return whether the clocks say that `rival` is the later of two versions that no stamp relates."""
-    if not ours.life.published_at or is_leftover(rival.life, ours):
+    if not ours.attrs.published_at or is_leftover(rival.attrs, ours):
         return False
     # A pin publishes an expired file again, which is no new save.
-    theirs = rival.life.saved_at if rival.life.pinned and rival.life.since else rival.life.published_at
-    return ours.life.published_at + _CLOCK_DOUBT < theirs <= 1000 * wall + _CLOCK_DOUBT
+    theirs = rival.attrs.saved_at if rival.attrs.pinned and rival.attrs.since else rival.attrs.published_at
+    return ours.attrs.published_at + _CLOCK_DOUBT < theirs <= 1000 * wall + _CLOCK_DOUBT

@@ -109,7 +109,7 @@ class Pointing:
         if not isinstance(chosen, Record):
             return chosen is Otherwise.REMOVE and not delivered.is_link
         # No pointer follows a rollback, a withdrawal or another author's version, so those do not wait.
-        if chosen.key != delivered.key or is_rollback(chosen) or delivered.sequence <= chosen.life.since:
+        if chosen.key != delivered.key or is_rollback(chosen) or delivered.sequence <= chosen.attrs.since:
             return False
         wanted = Target.of(chosen.kind, chosen.name, chosen.root.hex())
         return not any(self._lets_in(pointer, wanted) for pointer in pointers)

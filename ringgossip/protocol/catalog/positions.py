@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import numbers, pattern_of, position
 from ringgossip.content.parts import BULK
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.core import Draft
@@ -41,22 +41,22 @@ class Positions:
         # The same for the files that were there at this start. A new save may overtake some of them.
         self._at_start: dict[tuple[str, str], _Batch] = {}
 
-    def assign(self, draft: Draft, life: Life) -> int:
-        """Return `Life.position` for a new version with these terms; 0 if the record need not state it."""
-        is_checkpoint = life.series or draft.kind == "models"
+    def assign(self, draft: Draft, attrs: VersionAttributes) -> int:
+        """Return `attrs.position` for a new version with these terms; 0 if the record need not state it."""
+        is_checkpoint = attrs.series or draft.kind == "models"
         if KINDS[draft.kind].has_games or not is_checkpoint:
             return 0
         if draft.kind not in self._highest:
             self._restore(draft.kind)
-        batch = self._batch_for(draft.kind, draft.name, life)
-        if life.preexisting and numbers(draft.name) and life.saved_at > 0:
+        batch = self._batch_for(draft.kind, draft.name, attrs)
+        if attrs.preexisting and numbers(draft.name) and attrs.saved_at > 0:
             batch = self._at_start.setdefault((draft.kind, pattern_of(draft.name)), batch)
-        at = self._choose(draft, life, batch)
+        at = self._choose(draft, attrs, batch)
         self._add(draft.kind, draft.name, batch, at)
-        is_implied = at == life.saved_at and not life.newest
+        is_implied = at == attrs.saved_at and not attrs.newest
         return 0 if is_implied else at
 
-    def _choose(self, draft: Draft, life: Life, batch: _Batch) -> int:
+    def _choose(self, draft: Draft, attrs: VersionAttributes, batch: _Batch) -> int:
         """Apply the three rules."""
         known = self._catalog.named(draft.kind, draft.name)
         own = [record for record in known if record.origin == self._name]
@@ -64,8 +64,8 @@ class Positions:
         kept = next((position(record)[0] for record in related if self._continues(draft, record)), 0)
         if kept:
             return kept
-        cutoff = self._catalog.cutoffs.highest(draft.kind, life.series, draft.name) if life.newest else 0
-        at = min(self._by_time(draft.kind, life, cutoff), _MAX_POSITION)
+        cutoff = self._catalog.cutoffs.highest(draft.kind, attrs.series, draft.name) if attrs.newest else 0
+        at = min(self._by_time(draft.kind, attrs, cutoff), _MAX_POSITION)
         if own:
             return at  # It was saved again, not copied here.
         ceiling = max(_next_higher(batch, draft.name), cutoff)  # Below the cutoff it would end at once.
@@ -78,13 +78,13 @@ class Positions:
             for record in self._catalog.records(kind)
             if record.origin == self._name and not record.withdrawn
         )
-        for record in sorted(own, key=lambda record: record.life.published_at):
-            batch = self._batch_for(kind, record.name, record.life)
+        for record in sorted(own, key=lambda record: record.attrs.published_at):
+            batch = self._batch_for(kind, record.name, record.attrs)
             self._add(kind, record.name, batch, position(record)[0])
 
     def _continues(self, draft: Draft, known: Record) -> bool:
         """Return whether a draft is the checkpoint of a known record, copied or with files added."""
-        if known.withdrawn and not known.life.position:
+        if known.withdrawn and not known.attrs.position:
             return False
         if known.root == draft.root:
             is_own_current = (
@@ -95,39 +95,39 @@ class Positions:
             # A file in a subfolder may be a part of another run's checkpoint, such as its configuration.
             return not draft.revive and (known.is_folder or "/" not in known.name)
         # Clocks differ between nodes, but a delivered file has exactly the time in its record.
-        earliest = 0 if known.origin == self._name else known.life.modified_ns
-        untouched = sum(size for time, size in draft.files if earliest <= time <= known.life.modified_ns)
+        earliest = 0 if known.origin == self._name else known.attrs.modified_ns
+        untouched = sum(size for time, size in draft.files if earliest <= time <= known.attrs.modified_ns)
         listing = draft.size - sum(size for _, size in draft.files)
         return untouched > max(0, BULK * (known.size - listing))
 
-    def _by_time(self, kind: str, life: Life, cutoff: int) -> int:
+    def _by_time(self, kind: str, attrs: VersionAttributes, cutoff: int) -> int:
         """Return the time of the save, corrected for wrong clocks."""
-        now = life.published_at
-        at = life.saved_at
-        is_leftover = life.newest and life.preexisting
+        now = attrs.published_at
+        at = attrs.saved_at
+        is_leftover = attrs.newest and attrs.preexisting
         if not is_leftover and self._highest[kind] > now:  # A clock was ahead, ours or another author's.
             at = self._highest[kind] + 1
-        if not life.newest:
+        if not attrs.newest:
             return at
         if not is_leftover:
             at = max(at, now, cutoff + 1)
         limits = []
-        for member in self._series.members(kind, life.series):
-            theirs = member.life
+        for member in self._series.members(kind, attrs.series):
+            theirs = member.attrs
             is_own = member.origin == self._name
-            if is_own and life.saved_at < min(theirs.saved_at, theirs.position) <= now:
+            if is_own and attrs.saved_at < min(theirs.saved_at, theirs.position) <= now:
                 limits.append(theirs.position - 1)  # An old file stays below our newer ones.
             elif is_own or not is_leftover:
                 at = max(at, theirs.position + 1)
         return max(1, min([at, *limits]))
 
-    def _batch_for(self, kind: str, name: str, life: Life) -> _Batch:
+    def _batch_for(self, kind: str, name: str, attrs: VersionAttributes) -> _Batch:
         """Return the last batch if this file existed when that was found; otherwise begin a new one."""
         key = (kind, pattern_of(name))
         last = self._batches.get(key)
-        if last is not None and numbers(name) and 0 < life.saved_at <= last.found_at <= life.published_at:
+        if last is not None and numbers(name) and 0 < attrs.saved_at <= last.found_at <= attrs.published_at:
             return last
-        self._batches[key] = _Batch(life.published_at, [])
+        self._batches[key] = _Batch(attrs.published_at, [])
         return self._batches[key]
 
     def _add(self, kind: str, name: str, batch: _Batch, at: int) -> None:

@@ -7,7 +7,7 @@ Markers (`content/markers.py`) end with the checkpoints, and count only if the r
 
 A rule that is added later also reaches artifacts that were published without terms, by an amendment. So does
 raising or removing `seconds`. Other terms that a version already has change only with its next version.
-No rule ends a name that has a version which was offloaded for good (`Life.is_exempt`).
+No rule ends a name that has a version which was offloaded for good (`VersionAttributes.is_exempt`).
 """
 
 from collections.abc import Iterable
@@ -23,8 +23,15 @@ from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import Position, mirror_series, numbers, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
-from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
-from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
+from ringgossip.content.record import (
+    FROM_PUBLISHER,
+    FROM_RULE,
+    ArtifactKey,
+    Record,
+    VersionAttributes,
+    series_id,
+)
+from ringgossip.content.sidecars import bundle_attrs, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.kind_names import is_named_kind
 from ringgossip.problems import Problem, problem
@@ -45,7 +52,7 @@ _Files = list[Record]  # of one checkpoint, the largest first
 class _Plan(NamedTuple):
     """What the rules call for."""
 
-    terms: dict[ArtifactKey, Life]  # that each of our listed records should have
+    terms: dict[ArtifactKey, VersionAttributes]  # that each of our listed records should have
     expiring: dict[ArtifactKey, int]  # the names to end, each with its series
     stuck: list[RetentionRule]  # the rules that keep too many names, because too few newer ones are safe
 
@@ -85,75 +92,81 @@ class RetentionRules:
     def _counting(self, kind: str, name: str) -> RetentionRule | None:
         return next((rule for rule in self._matching(kind, name) if rule.newest is not None), None)
 
-    def _terms(self, key: ArtifactKey, life: Life) -> Life:
+    def _terms(self, key: ArtifactKey, attrs: VersionAttributes) -> VersionAttributes:
         """Fill in each unset term from the first rule that sets it, and extend a rule's lifetime."""
         rules = self._matching(key.kind, key.name)
-        if life.versions == 1 and not life.one_version:
-            life = life._replace(versions=next((rule.versions for rule in rules if rule.versions), 1))
+        if attrs.versions == 1 and not attrs.one_version:
+            attrs = attrs._replace(versions=next((rule.versions for rule in rules if rule.versions), 1))
         seconds = next((rule.seconds for rule in rules if rule.seconds), 0)
-        if seconds > life.lifetime and life.lifetime_from != FROM_PUBLISHER:
-            life = life._replace(lifetime=seconds, lifetime_from=FROM_RULE)
-        elif not seconds and self._is_from_rule(key, life):
-            life = life._replace(lifetime=0, lifetime_from=0)
+        if seconds > attrs.lifetime and attrs.lifetime_from != FROM_PUBLISHER:
+            attrs = attrs._replace(lifetime=seconds, lifetime_from=FROM_RULE)
+        elif not seconds and self._is_from_rule(key, attrs):
+            attrs = attrs._replace(lifetime=0, lifetime_from=0)
         rule = self._counting(key.kind, key.name)
-        if rule is not None and rule.authors == "all" and not life.newest:
-            life = life._replace(series=_series_of(rule), newest=rule.newest or 0)
-        return life._replace(pinned=life.pinned or self._flags.is_pinned(key))
+        if rule is not None and rule.authors == "all" and not attrs.newest:
+            attrs = attrs._replace(series=_series_of(rule), newest=rule.newest or 0)
+        return attrs._replace(pinned=attrs.pinned or self._flags.is_pinned(key))
 
-    def _is_from_rule(self, key: ArtifactKey, life: Life) -> bool:
+    def _is_from_rule(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether a lifetime came from a rule. Records before 0.5.0 do not say, so compare it."""
-        if life.lifetime_from or not life.lifetime:
-            return life.lifetime_from == FROM_RULE
-        rules = (rule for rule in self._first_rules if (rule.kind, rule.seconds) == (key.kind, life.lifetime))
+        if attrs.lifetime_from or not attrs.lifetime:
+            return attrs.lifetime_from == FROM_RULE
+        rules = (
+            rule for rule in self._first_rules if (rule.kind, rule.seconds) == (key.kind, attrs.lifetime)
+        )
         return subject_of(key.name) == key.name and any(
             fits(key.name.removesuffix("/"), rule.match) for rule in rules
         )
 
-    def _allows_undo(self, key: ArtifactKey, life: Life) -> bool:
+    def _allows_undo(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether this is a model for which the user has not asked for exactly one version."""
         by_rule = next((rule.versions for rule in self._matching(key.kind, key.name) if rule.versions), None)
-        return key.kind == "models" and not life.one_version and by_rule != 1
+        return key.kind == "models" and not attrs.one_version and by_rule != 1
 
-    def _allows_history(self, key: ArtifactKey, life: Life) -> bool:
+    def _allows_history(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether a name's kind has a history, and the user has not chosen its number of versions."""
-        is_chosen = life.one_version or any(rule.versions for rule in self._matching(key.kind, key.name))
+        is_chosen = attrs.one_version or any(rule.versions for rule in self._matching(key.kind, key.name))
         has_history = key.kind in ("models", "npz", "files") or is_named_kind(key.kind)
         return has_history and not is_chosen
 
-    def will_expire(self, key: ArtifactKey, life: Life) -> bool:
+    def will_expire(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
-        if life.is_exempt and not life.series:
+        if attrs.is_exempt and not attrs.series:
             return False
-        terms = self._terms(key, life)
+        terms = self._terms(key, attrs)
         # A removed rule's lifetime holds on other nodes until we have signed the amendment.
-        by_age = terms.lifetime or life.lifetime
+        by_age = terms.lifetime or attrs.lifetime
         return not terms.pinned and bool(self._counting(key.kind, key.name) or terms.newest or by_age)
 
     def applied(self, draft: Draft) -> Draft:
         """Return a new version with our rules applied; terms that the publisher gave take precedence."""
         key = ArtifactKey(draft.kind, self._name, draft.name)
-        is_given = draft.life.lifetime and not draft.life.lifetime_from
-        life = self._terms(key, draft.life._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.life)
+        is_given = draft.attrs.lifetime and not draft.attrs.lifetime_from
+        attrs = self._terms(
+            key, draft.attrs._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.attrs
+        )
         rule = self._counting(key.kind, key.name)
-        if rule is not None and life.series in (0, mirror_series(key.kind, key.name)):
-            life = life._replace(series=_series_of(rule))
-        if not life.position and subject_of(key.name) == key.name:
-            life = life._replace(position=self._positions.assign(draft, life))
+        if rule is not None and attrs.series in (0, mirror_series(key.kind, key.name)):
+            attrs = attrs._replace(series=_series_of(rule))
+        if not attrs.position and subject_of(key.name) == key.name:
+            attrs = attrs._replace(position=self._positions.assign(draft, attrs))
         subject = self._catalog.get(key._replace(name=subject_of(key.name)))
         # A name that a folder has shared keeps its history, also if a command publishes the next version.
-        is_shared = life.undoable or life.history_from or (subject is not None and subject.life.history_from)
-        life = life._replace(
+        is_shared = (
+            attrs.undoable or attrs.history_from or (subject is not None and subject.attrs.history_from)
+        )
+        attrs = attrs._replace(
             history_from=int(
-                bool(is_shared) and self._allows_history(key._replace(name=subject_of(key.name)), life)
+                bool(is_shared) and self._allows_history(key._replace(name=subject_of(key.name)), attrs)
             )
         )
         if subject is None or subject.key == key:
-            life = life._replace(undoable=life.undoable and self._allows_undo(key, life))
+            attrs = attrs._replace(undoable=attrs.undoable and self._allows_undo(key, attrs))
         elif subject.series:
-            life = bundle_life(life, subject.life)
+            attrs = bundle_attrs(attrs, subject.attrs)
         else:
-            life = life._replace(undoable=subject.life.undoable)
-        return replace(draft, life=life)
+            attrs = attrs._replace(undoable=subject.attrs.undoable)
+        return replace(draft, attrs=attrs)
 
     # --- passes -----------------------------------------------------------------------------------
 
@@ -177,7 +190,7 @@ class RetentionRules:
         if record.origin != self._name and not (record.series or target_of(record) or named_path(record)):
             return False
         # Without rules, a pass still takes back the lifetime that a removed rule gave.
-        return bool(self._rules.settings.retention) or record.life.lifetime_from == FROM_RULE
+        return bool(self._rules.settings.retention) or record.attrs.lifetime_from == FROM_RULE
 
     def wake(self, now: float) -> Out:
         """Sign the amendments and expiries that the rules call for."""
@@ -192,7 +205,7 @@ class RetentionRules:
         self._stuck = {rule: self._stuck.get(rule, now) for rule in plan.stuck}
         if plan.stuck:
             self._due = now + _RETRY  # Copies also become safe without a receipt, when a drained node stays.
-        self._changed = {record.key: None for record in listed if plan.terms[record.key] != record.life}
+        self._changed = {record.key: None for record in listed if plan.terms[record.key] != record.attrs}
         return self._sign(listed, plan, now)
 
     def _to_judge(self) -> list[Record]:
@@ -207,8 +220,8 @@ class RetentionRules:
     def _plan(self, listed: list[Record]) -> _Plan:
         plan = _Plan(terms={}, expiring={}, stuck=[])
         for record in listed:
-            terms = self._terms(record.key, record.life)
-            plan.terms[record.key] = terms.without_expiry() if record.life.is_exempt else terms
+            terms = self._terms(record.key, record.attrs)
+            plan.terms[record.key] = terms.without_expiry() if record.attrs.is_exempt else terms
         for rule, records in self._groups(listed).items():
             count = self._count(rule)
             checkpoints = _checkpoints(rule, records)
@@ -232,24 +245,24 @@ class RetentionRules:
         out: Out = []
         signed = 0
         for record in listed:
-            life = plan.terms[record.key]
-            if record.key not in plan.expiring and life == record.life:
+            attrs = plan.terms[record.key]
+            if record.key not in plan.expiring and attrs == record.attrs:
                 continue
             self._due = min(self._due, now + _RETRY)
             if self._authorship.is_busy(record.key):
                 continue  # A newer version is being persisted, and is evaluated separately.
             if record.key in plan.expiring:
-                end = Life(expired=True, series=plan.expiring[record.key])
+                end = VersionAttributes(expired=True, series=plan.expiring[record.key])
                 out += self._authorship.withdraw(REPUBLICATION, record.key, now, end)
             else:
-                at = max(1, position(record)[0]) if life.newest else life.position
-                out += self._authorship.amend(REPUBLICATION, record, life._replace(position=at), now)
+                at = max(1, position(record)[0]) if attrs.newest else attrs.position
+                out += self._authorship.amend(REPUBLICATION, record, attrs._replace(position=at), now)
             signed += 1
             if signed == _BATCH:
                 break
         return out
 
-    def expire(self, record: Record, end: Life, now: float) -> Out:
+    def expire(self, record: Record, end: VersionAttributes, now: float) -> Out:
         """End a name for a mirror, which asks again for as long as the name is listed."""
         is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
         if not (is_current and self.knows_own_records(now)):
@@ -258,8 +271,8 @@ class RetentionRules:
         if record.origin != self._name:
             return self._authorship.cut_off(record, now, keeps_history=is_by_mirror)
         is_guess = is_by_mirror and not end.renamed
-        end = end._replace(history_from=int(is_by_mirror and self._allows_history(record.key, record.life)))
-        end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.life))
+        end = end._replace(history_from=int(is_by_mirror and self._allows_history(record.key, record.attrs)))
+        end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.attrs))
         return self._authorship.withdraw(REPUBLICATION, record.key, now, end)
 
     def knows_own_records(self, now: float) -> bool:
@@ -280,8 +293,8 @@ class RetentionRules:
         """Return the records that each `newest` rule counts."""
         groups: dict[RetentionRule, list[Record]] = {}
         for record in listed:
-            rule = None if record.life.is_exempt else self._counting(record.kind, record.name)
-            if rule is not None and not record.life.pinned and not self._flags.is_pinned(record.key):
+            rule = None if record.attrs.is_exempt else self._counting(record.kind, record.name)
+            if rule is not None and not record.attrs.pinned and not self._flags.is_pinned(record.key):
                 groups.setdefault(rule, []).append(record)
         return groups
 
@@ -291,13 +304,13 @@ class RetentionRules:
         return [
             record
             for record in members
-            if record.origin != self._name and not record.life.pinned and not is_bundle(record)
+            if record.origin != self._name and not record.attrs.pinned and not is_bundle(record)
             if self._authorship.may_publish(record.kind, record.name)
         ]
 
     def _count(self, rule: RetentionRule) -> int:
         """Return how many names stay. We keep as many as others consented to, until theirs have ended."""
-        return max([rule.newest or 0, *(record.life.newest for record in self._others(rule))])
+        return max([rule.newest or 0, *(record.attrs.newest for record in self._others(rule))])
 
     def _named(self, rule: RetentionRule) -> set[str]:
         """Return the checkpoints, or folders of them, that a pointer outside them names."""
@@ -324,7 +337,7 @@ class RetentionRules:
         others = _checkpoints(rule, self._others(rule))
         if not others:
             return None
-        own = [files for files in staying if files[0].series == _series_of(rule) and files[0].life.newest]
+        own = [files for files in staying if files[0].series == _series_of(rule) and files[0].attrs.newest]
         safe = self._newest_safe(rule, _counted(own + others), count)
         if len(safe) < count:
             return None
@@ -334,8 +347,8 @@ class RetentionRules:
         # A cutoff ends all below it, so it must stop at a pointer's target and between two checkpoints.
         for files in sorted(others, key=lambda files: max(map(position, files)), reverse=True):
             if max(map(position, files))[0] >= cutoff or _is_named(files, named):
-                cutoff = min(cutoff, *(record.life.position for record in files))
-        is_news = any(_position(files)[0] < cutoff for files in others) and cutoff >= carrier.life.cutoff
+                cutoff = min(cutoff, *(record.attrs.position for record in files))
+        is_news = any(_position(files)[0] < cutoff for files in others) and cutoff >= carrier.attrs.cutoff
         return (carrier.key, cutoff) if is_news else None
 
     def _newest_safe(self, rule: RetentionRule, checkpoints: list[_Files], count: int) -> list[_Files]:
@@ -346,7 +359,7 @@ class RetentionRules:
                 break
             if not safe and files[0].origin != self._name:
                 continue  # Those above ours are for their own authors to count.
-            if files[0].life.preexisting:
+            if files[0].attrs.preexisting:
                 continue  # It may be a leftover.
             if all(map(self._placement.is_safe, files)):
                 safe.setdefault(_checkpoint_of(rule, files[0].name), files)
@@ -361,9 +374,9 @@ class RetentionRules:
     def is_beyond_count(self, record: Record) -> bool:
         """Return whether one of our records is older than the names that its rule keeps."""
         rule = self._counting(record.kind, record.name) if record.series else None
-        life = record.life
+        attrs = record.attrs
         # Spare the scan for a file that was just written, and while there are too few names.
-        if rule is None or life.pinned or life.published_at < life.saved_at + 1000 * _DELAY:
+        if rule is None or attrs.pinned or attrs.published_at < attrs.saved_at + 1000 * _DELAY:
             return False
         if self._own is not None and len(self._own) <= (rule.newest or 0):
             return False

@@ -5,7 +5,7 @@ bytes. Nodes that hold the older version complete the new one from their own dis
 author included, download it from them. To a peer of any release it is an ordinary publication.
 """
 
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.protocol.core import Draft
 
 ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
@@ -29,18 +29,18 @@ def rollback_draft(
         metadata |= {ROLLBACK_OVER: replaced} if replaced else {}
     # Keep the current retention settings: with the defaults, holders would delete the older versions that the
     # next rollback needs.
-    terms = current.life
-    life = Life(
+    terms = current.attrs
+    attrs = VersionAttributes(
         modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime, undoable=terms.undoable
     )
-    life = life._replace(
+    attrs = attrs._replace(
         partners=partners,
         history_from=terms.history_from,
         one_version=terms.one_version,
         lifetime_from=terms.lifetime_from if current == own else 0,
     )
     content = (target.size, target.chunk_size, target.root, metadata)
-    return Draft(ticket, target.kind, target.name, *content, life=life)
+    return Draft(ticket, target.kind, target.name, *content, attrs=attrs)
 
 
 def source_of(record: Record) -> ArtifactKey | None:

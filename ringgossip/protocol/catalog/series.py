@@ -30,13 +30,13 @@ class Series:
         self._named_paths.pop(record.key, None)
         if not record.withdrawn and (path := named_path(record)):
             self._named_paths[record.key] = path
-        if record.series and record.life.newest and not self._catalog.unlisted(record):
+        if record.series and record.attrs.newest and not self._catalog.unlisted(record):
             self._members.setdefault((record.kind, record.series), {})[record.key] = None
 
     def on_record_admitted(self, record: Record) -> Out:
         """Handle a new record; return `Expired` for each member that its cutoff ends."""
         self._add(record)
-        if not (record.series and record.life.cutoff):
+        if not (record.series and record.attrs.cutoff):
             return []
         if is_mirrored(record):
             names = (record.name, bundle_key(record.key).name)

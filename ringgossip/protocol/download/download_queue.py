@@ -109,7 +109,7 @@ class DownloadQueue:
             latest[:] = (row for row in latest if self._is_live(row[-1]))
             heapify(latest)
         if len(entries) > _LONG:
-            heappush(latest, (entry[0], -record.life.saved_at, entry))
+            heappush(latest, (entry[0], -record.attrs.saved_at, entry))
 
     def _is_live(self, entry: Entry) -> bool:
         record = entry[-1]

@@ -128,7 +128,7 @@ class Lifecycle:
             related = [pull for pull in by_author if pull.record.name in partners]
         else:
             related = [pull for pull in by_author if index_of(pull.record.name) == index]
-        earlier = (pull for pull in related if pull.record.life.published_at < record.life.saved_at)
+        earlier = (pull for pull in related if pull.record.attrs.published_at < record.attrs.saved_at)
         return any(now < self._last_served(pull, now) + STALLED for pull in earlier)
 
     def _last_served(self, pull: Pull, now: float) -> float:
@@ -297,7 +297,7 @@ class Lifecycle:
 
 
 def _is_part_of_save(record: Record) -> bool:
-    return index_of(record.name) is not None or bool(record.life.partners)
+    return index_of(record.name) is not None or bool(record.attrs.partners)
 
 
 def _stalled(record: Record, reason: str) -> Out:

@@ -52,7 +52,7 @@ class Absences:
             if before is not None and earlier.get(node) == records:  # Decoding all their times is slow.
                 table[node] = before
                 continue
-            published_at = max(record.life.published_at for record in records)
+            published_at = max(record.attrs.published_at for record in records)
             if before is None or published_at > before.published_at:
                 table[node] = Absence(0.0, published_at)
             else:
@@ -82,9 +82,9 @@ def why_spared(
     for record in records:
         if record.kind == "models":
             return f"{record.key.text} is a listed model"
-        if record.life.pinned or is_pinned(record.key):
+        if record.attrs.pinned or is_pinned(record.key):
             return f"{record.key.text} is pinned"
-        if record.life.offloaded or record.life.last_offloaded or record.life.has_offloaded_games:
+        if record.attrs.offloaded or record.attrs.last_offloaded or record.attrs.has_offloaded_games:
             return f"{record.key.text} has an offloaded version"
         source = extracted_from(record)
         if source is not None and source.key.origin != record.origin and not is_unlisted(source.key):

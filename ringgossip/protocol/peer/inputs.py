@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
 from ringgossip.events import SIGNALS, BulkConnectionFailed, GossipKeysRefused, Signal
 from ringgossip.identity import Address, PeerId
@@ -550,8 +550,8 @@ class PeerCore:
         if renamed:  # The old name keeps its history.
             newest = m.catalog.get(key)
             if newest is not None:
-                history_from = newest.life.history_from
-        end = Life(renamed=renamed, history_from=history_from)
+                history_from = newest.attrs.history_from
+        end = VersionAttributes(renamed=renamed, history_from=history_from)
         return finish(m, m.authorship.withdraw(ticket, key, now, end), now)
 
     def mark_renamed(self, record: Record, now: float) -> list[Effect]:
@@ -559,7 +559,7 @@ class PeerCore:
         m = self.machines
         return finish(m, m.authorship.mark_renamed(record, now), now)
 
-    def expire(self, record: Record, end: Life, now: float) -> list[Effect]:
+    def expire(self, record: Record, end: VersionAttributes, now: float) -> list[Effect]:
         """End a name that a mirror has given up, unless `record` is outdated. Nothing answers."""
         m = self.machines
         return finish(m, m.retention_rules.expire(record, end, now), now)

@@ -110,7 +110,7 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     out += m.requests.on_copy_confirmed(m.me, record.key.hash, record.sequence, now)
     m.expiry.schedule_sweep_for(record, now)
     newest_here = m.versions.visible(record.key) or record
-    if newest_here.life.undoable:
+    if newest_here.attrs.undoable:
         m.undo.schedule_check(now)  # The file that this save replaced may now be an undo copy.
     if _may_old_version_need_copies(m, record, previous) or keeps_previous:
         m.older_version_repair.schedule_round(now)

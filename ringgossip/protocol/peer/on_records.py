@@ -253,7 +253,7 @@ def _restorable_sequence(m: Machines, record: Record) -> int:
     """Return the version to which the user can roll back an expired artifact; 0 if there is none."""
     if not m.catalog.has_ended_with_history(record):
         return 0
-    if record.life.renamed or is_bundle(record):
+    if record.attrs.renamed or is_bundle(record):
         return 0
     if record.withdrawn:
         return record.sequence - 1  # The end has a number of its own, but no content.

@@ -409,7 +409,7 @@ class Queries(MemberQueries):
         newest = m.catalog.get(key)
         if newest is None:
             return set()
-        first_valid_sequence = newest.life.since + 1  # Earlier versions were withdrawn, or have expired.
+        first_valid_sequence = newest.attrs.since + 1  # Earlier versions were withdrawn, or have expired.
         first_of_present_file = epoch_start(newest)
         earlier_sequences = range(first_valid_sequence, first_of_present_file)
         held_by_others: set[bytes] = set()

@@ -195,7 +195,7 @@ class Ranking:
                 continue
             if current is None:
                 continue  # A lost version cannot lead.
-            if current.life.partners:
+            if current.attrs.partners:
                 # The version was saved with other files. Rank its name again when the author's files change.
                 dependants = self._dependants.setdefault((newest.kind, newest.origin), {})
                 dependants[newest.kind, newest.name] = None
@@ -205,8 +205,8 @@ class Ranking:
 
     def _is_never_outranked(self, record: Record) -> bool:
         """Return whether a version is pinned, offloaded, kept with `versions`, or a pointer's target."""
-        life = record.life
-        if life.pinned or life.offloaded or life.last_offloaded or life.versions > 1:
+        attrs = record.attrs
+        if attrs.pinned or attrs.offloaded or attrs.last_offloaded or attrs.versions > 1:
             return True
         if not self._pointer_counts:
             return False

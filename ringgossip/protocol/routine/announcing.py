@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ringgossip.content.descent import Descent, descent
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
@@ -30,23 +30,23 @@ _TRAIL_STEP: Final = 1.0  # Of the versions within this many seconds, a trail ke
 
 def only_content_changed(previous: Record, record: Record) -> bool:
     """Return whether a node that knows only `previous` still decides everything correctly for a while."""
-    life = record.life
+    attrs = record.attrs
     if not KINDS[record.kind].live or record.withdrawn or record.root == previous.root:
         return False
     if record.signer != previous.signer or descent(previous, record) is not Descent.CONTINUES:
         return False
     if record.size > 2 * previous.size + _SMALL_GROWTH:
         return False  # Its backups would lack most of it, and were chosen by the room for a far smaller file.
-    if life.newest or life.cutoff:
+    if attrs.newest or attrs.cutoff:
         return False  # Its position decides which names of other authors expire.
-    if previous.expires_at and previous.expires_at < life.published_at // 1000 + _EXPIRY_MARGIN:
+    if previous.expires_at and previous.expires_at < attrs.published_at // 1000 + _EXPIRY_MARGIN:
         return False
-    return _terms(life) == _terms(previous.life)
+    return _terms(attrs) == _terms(previous.attrs)
 
 
-def _terms(life: Life) -> Life:
-    life = life._replace(deleted_games=0, deleted_since=0)  # Only holders act on these.
-    return life._replace(published_at=0, modified_ns=0, preexisting=False, position=0, anchor=0)
+def _terms(attrs: VersionAttributes) -> VersionAttributes:
+    attrs = attrs._replace(deleted_games=0, deleted_since=0)  # Only holders act on these.
+    return attrs._replace(published_at=0, modified_ns=0, preexisting=False, position=0, anchor=0)
 
 
 @dataclass(slots=True)

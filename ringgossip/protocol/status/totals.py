@@ -84,11 +84,11 @@ def listed_by_kind(records: Sequence[Record]) -> list[Listed]:
             total.sidecars += 1
             total.sidecar_bytes += record.size
             continue
-        life = record.life
+        attrs = record.attrs
         total.count += 1
         total.bytes += record.size
-        total.pinned += life.pinned
-        total.versioned += life.versions > 1
+        total.pinned += attrs.pinned
+        total.versioned += attrs.versions > 1
         if record.expires_at:
             total.expiring += 1
             total.next_expiry = min(total.next_expiry or record.expires_at, record.expires_at)

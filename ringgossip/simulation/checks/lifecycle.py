@@ -64,7 +64,7 @@ class LifecycleChecks:
             self._published.setdefault((record.key, record.sequence), self._world.now)
             names.pop(record.key, None)
             names[record.key] = None
-        elif not record.life.expired:
+        elif not record.attrs.expired:
             names.pop(record.key, None)
 
     def _completed(self, node: Node, event: ArtifactCompleted) -> None:

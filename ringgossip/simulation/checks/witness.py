@@ -203,19 +203,19 @@ class Witness:
         record, oracle = answer.record, self.updated_oracle()
         asked, known = self._asked.get(answer.ticket, (Asked(), []))
         times = (
-            one.life.published_at
+            one.attrs.published_at
             for one in oracle.ledger.signed.get(record.key, ())
             if one.root == record.root
         )
         is_rollback = "rollback_of" in record.metadata and not record.withdrawn
-        if asked.cause is Cause.PEER and is_rollback and record.life.published_at not in times:
+        if asked.cause is Cause.PEER and is_rollback and record.attrs.published_at not in times:
             asked, known = Asked(Cause.USER), self._rollbacks.get(record.key, [])
         oracle.signed(record, asked)
         if not record.withdrawn:
             require_terms(oracle, record, asked)
         # Offloading an unchanged file only marks it, and must not displace another author's later version.
         is_unchanged = any((earlier.key, earlier.root) == (record.key, record.root) for earlier in known)
-        is_only_marked = record.life.offloaded and is_unchanged
+        is_only_marked = record.attrs.offloaded and is_unchanged
         if asked.cause is Cause.USER and not record.withdrawn and not is_only_marked:
             oracle.ledger.prefer(record, known)
 

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, TypeVar
 
 from ringgossip.simulation.kernel import FAULT, NOBODY, Kernel
 
-End = Callable[[], None] | None
+Undo = Callable[[], None] | None
 _T = TypeVar("_T")
 _LAG = 5.0  # seconds after its end during which a fault may still explain a failure
 
@@ -41,7 +41,7 @@ class Fault:
             raise TypeError(f"there is a fault {cls.word!r} already: give {cls.__qualname__} another name")
         FAULTS[cls.word] = cls
 
-    def begin(self, world: Any) -> End:
+    def begin(self, world: Any) -> Undo:
         """Apply the fault to a `World`. Return a function that ends it, or None if it is instantaneous.
 
         If two faults may affect the same thing at once, return `world.faults.overlap(...)`, so that ending

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from random import Random
 
-from ringgossip.simulation.faults import End, Fault
+from ringgossip.simulation.faults import Fault, Undo
 from ringgossip.simulation.net.links import ends_of
 from ringgossip.simulation.net.network import BurstLoss, Wall
 from ringgossip.simulation.net.network import Detour as Way
@@ -47,7 +47,7 @@ class Churn(Fault):
     share_leaving: float = 0.5  # The fraction that leave gracefully; the rest crash.
     seconds: float | None = 60.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         generator = world.kernel.generator("churn", self.at)
         over = False
         gone: list[int] = []
@@ -90,7 +90,7 @@ class PowerCut(Fault):
     seconds: float | None = 10.0
     within: float = 1.0  # They restart within this many seconds of each other.
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         generator = world.kernel.generator("power", self.at)
         named = self.peers or tuple(node.index for node in world.nodes if not node.stranger)
         powered_off = [index for index in named if world.nodes[index].running]
@@ -113,7 +113,7 @@ class Crash(Fault):
     machine: bool = False  # No TCP resets are sent, and unsynced writes may be lost.
     wipe: bool = False  # The disk is empty afterwards.
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         if not world.nodes[self.peer].running:
             return None
         world.crash(self.peer, machine=self.machine)
@@ -129,7 +129,7 @@ class Pause(Fault):
     peer: int
     seconds: float | None = 5.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
         return world.faults.overlap(
             "pause", self.peer, self, lambda all_: node.pause() if all_ else node.resume()
@@ -144,7 +144,7 @@ class Slow(Fault):
     service: float = 0.01
     seconds: float | None = 10.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
 
         def put(services: list[float]) -> None:
@@ -160,7 +160,7 @@ class Leave(Fault):
     peer: int
     seconds: float | None = 10.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         if not world.nodes[self.peer].running:
             return None
         world.leave(self.peer)
@@ -178,7 +178,7 @@ class ClockDrift(Fault):
     share: float = 0.05
     seconds: float | None = 60.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
 
         def put(shares: list[float]) -> None:
@@ -196,7 +196,7 @@ class WallClockStep(Fault):
     peer: int
     by: float = -86400.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         world.nodes[self.peer].clock.wall_offset += self.by
         return None
 
@@ -208,7 +208,7 @@ class ClockJump(Fault):
     peer: int
     by: float = 3600.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
         node.clock.offset += max(0.0, self.by)
         node.clock_changed()
@@ -227,7 +227,7 @@ class DiskTrouble(Fault):
     seconds: float | None = 20.0
     reads: bool = False
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         disk = world.nodes[self.peer].disk
 
         def put(active: "list[DiskTrouble]") -> None:
@@ -244,7 +244,7 @@ class BucketOutage(Fault):
     reason: str = "its server has an error (HTTP 503)"
     seconds: float | None = 60.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         def put(outages: "list[BucketOutage]") -> None:
             world.nodes[0].shared.bucket.outage = outages[-1].reason if outages else ""
 
@@ -257,7 +257,7 @@ class BucketUnmounted(Fault):
 
     seconds: float | None = 60.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         def put(active: "list[BucketUnmounted]") -> None:
             world.nodes[0].shared.bucket.is_unmounted = bool(active)
 
@@ -271,7 +271,7 @@ class BitRot(Fault):
     peer: int
     chance: float = 0.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         disk = world.nodes[self.peer].disk
         roots = sorted({holding.record.root for holding in disk.holdings.values()})
         places = [(root, index) for root in roots for index in range(disk.manifests[root].chunk_count)]
@@ -290,7 +290,7 @@ class TornWrites(Fault):
     peer: int
     seconds: float | None = 5.0  # How long the machine stays off.
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         if not world.nodes[self.peer].running:
             return None
         world.nodes[self.peer].disk.tearing = True
@@ -311,7 +311,7 @@ class LostWrites(Fault):
     lying: float = 10.0  # Seconds for which the disk fakes its syncs before the power fails.
     seconds: float | None = 20.0  # Seconds from the start of the fault until the machine restarts.
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
         node.disk.ignores_sync = True
         # This origin may now unknowingly sign two records with the same sequence.
@@ -338,7 +338,7 @@ class SlowDisk(Fault):
     sync: float = 0.5
     seconds: float | None = 20.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         disk = world.nodes[self.peer].disk
         usual = world.specs[self.peer].disk
 
@@ -362,7 +362,7 @@ class Partition(Fault):
     one_way: bool = False
     hold: bool = False  # Delay packets until the partition heals, instead of dropping them.
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         others = self.others or _outside(world, *self.group)
         return _cut(world, "partition", self.group, others, self.one_way, self.hold)
 
@@ -376,7 +376,7 @@ class Flap(Fault):
     down: float = 1.0
     seconds: float | None = 20.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         over = False
         heal: list[Callable[[], None]] = []
 
@@ -407,7 +407,7 @@ class ResetLinks(Fault):
     one: int
     other: int
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         for end in ends_of(world.links, self.one, self.other):
             world.links.reset(end)
         return None
@@ -424,7 +424,7 @@ class BadWeather(Fault):
     burst: bool = False
     seconds: float | None = 20.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         fair = world.fair_weather
 
         def put(bad: "list[BadWeather]") -> None:
@@ -447,7 +447,7 @@ class BlockUdp(Fault):
     peer: int
     seconds: float | None = None
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         blocked, usual = world.network.udp_blocked, world.specs[self.peer].udp_blocked
         return world.faults.overlap(
             "udp", self.peer, True, lambda all_: blocked.__setitem__(self.peer, usual or bool(all_))
@@ -464,7 +464,7 @@ class Move(Fault):
     peer: int
     restart: bool = True
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         world.move(self.peer, restart=self.restart)
         if not self.restart:
             for end in list(world.links.ends[self.peer].values()):
@@ -480,7 +480,7 @@ class Clog(Fault):
     other: int
     seconds: float | None = 10.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         return _cut(world, "clog", [self.one], [self.other], one_way=True, hold=True)
 
 
@@ -495,7 +495,7 @@ class Swizzle(Fault):
     step: float = 1.0
     seconds: float | None = 20.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         generator = world.kernel.generator("swizzle", self.at)
         chosen = list(self.peers) or [i for i in range(len(world.nodes)) if generator.random() < 0.5]
         clogged: dict[int, Callable[[], None]] = {}
@@ -534,7 +534,7 @@ class HalfOpen(Fault):
     one: int  # The peer whose ends of the links are reset.
     other: int  # The peer that considers the links open until it next sends.
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         for end in ends_of(world.links, self.one, self.other):
             world.links.break_end(end, "connection reset")
         return None
@@ -551,7 +551,7 @@ class RingCut(Fault):
     seconds: float | None = 20.0
     one_way: bool = False
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         name, count = world.new_name("ring"), len(world.nodes)
         for index in range(count):
             first = 0 if self.one_way else -self.reach
@@ -570,7 +570,7 @@ class Bridge(Fault):
     seconds: float | None = 20.0
     one_way: bool = False
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         left = frozenset(range(len(world.nodes) // 2)) - {self.peer}
         return _cut(world, "bridge", left, _outside(world, self.peer, *left), self.one_way)
 
@@ -584,7 +584,7 @@ class ThinLine(Fault):
     down: float = 1_250_000.0
     seconds: float | None = 30.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         spec = world.specs[self.peer]
 
         def put(thin: "list[ThinLine]") -> None:
@@ -601,7 +601,7 @@ class CloseDoor(Fault):
     peer: int
     seconds: float | None = 30.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         accepts, usual = world.network.accepts, world.specs[self.peer].accepts
         return world.faults.overlap(
             "door", self.peer, True, lambda all_: accepts.__setitem__(self.peer, usual and not all_)
@@ -622,7 +622,7 @@ class Detour(Fault):
     delay: float = 0.02  # Extra one-way delay compared with the direct route.
     seconds: float | None = 30.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         here = frozenset(self.group)
         there = frozenset(self.others or _outside(world, *here))
         way = Way(world.new_name("detour"), here, there, self.delay)

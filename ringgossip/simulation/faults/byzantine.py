@@ -14,7 +14,7 @@ import msgpack
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, Record, make_record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.member_table import DEAD, SUSPECT
-from ringgossip.simulation.faults import End, Fault
+from ringgossip.simulation.faults import Fault, Undo
 from ringgossip.simulation.faults.builtin import below
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.signer import FakeSigner
@@ -35,7 +35,7 @@ class Liar(Fault):
     rate: float = 5.0
     seconds: float | None = 30.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
         generator = world.kernel.generator("liar", self.peer, self.at)
         ways = self.ways or LIES
@@ -192,7 +192,7 @@ class FalseAuthor(Fault):
     kind: str = "models"
     seconds: float | None = 30.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         node = world.nodes[self.peer]
         signer = node.signer if self.other is None else world.nodes[self.other].signer
         node.shared.lies = True
@@ -232,7 +232,7 @@ class Knocking(Fault):
     rate: float = 20.0
     seconds: float | None = 10.0
 
-    def begin(self, world: World) -> End:
+    def begin(self, world: World) -> Undo:
         generator = world.kernel.generator("knocking", self.peer, self.at)
         target = world.nodes[self.peer]
 

@@ -152,7 +152,7 @@ class Side(Protocol):
     @property
     def ended_keys(self) -> list[str]: ...
 
-    def backlog(self, end: "End") -> int:
+    def backlog(self, end: "LinkEnd") -> int:
         """Return how many bytes the remote peer has requested that are not sent yet."""
 
     def link_refused(self, address: Address, reason: str) -> None: ...
@@ -161,20 +161,20 @@ class Side(Protocol):
 
     def on_dial_failed(self, address: Address, expected: Any, reason: str) -> None: ...
 
-    def on_link_opened(self, end: "End", address: Address, dialled: bool) -> None: ...
+    def on_link_opened(self, end: "LinkEnd", address: Address, dialled: bool) -> None: ...
 
-    def on_link_message(self, end: "End", message: Any, size: int) -> None: ...
+    def on_link_message(self, end: "LinkEnd", message: Any, size: int) -> None: ...
 
-    def on_body_first(self, end: "End", body: Body) -> None: ...
+    def on_body_first(self, end: "LinkEnd", body: Body) -> None: ...
 
-    def on_body_last(self, end: "End", body: Body) -> None: ...
+    def on_body_last(self, end: "LinkEnd", body: Body) -> None: ...
 
-    def on_body_sent(self, end: "End", body: Body) -> None: ...
+    def on_body_sent(self, end: "LinkEnd", body: Body) -> None: ...
 
-    def on_link_broken(self, end: "End", reason: str) -> None: ...
+    def on_link_broken(self, end: "LinkEnd", reason: str) -> None: ...
 
 
-class End:
+class LinkEnd:
     """One peer's end of a link, and its outgoing stream."""
 
     __slots__ = ("boot", "number", "open", "other", "out", "peer", "side")
@@ -186,11 +186,11 @@ class End:
         self.open = False
         self.peer: NodeCertificate | None = None
         self.out = Direction(links, side.index, target)
-        self.other: End = self
+        self.other: LinkEnd = self
 
     def __repr__(self) -> str:
         # Omit the memory address, so that the traces of two identical runs are equal.
-        return f"End({self.number})"
+        return f"LinkEnd({self.number})"
 
 
 class Direction:
@@ -201,7 +201,7 @@ class Direction:
         "detour", "receiver", "source", "target",
     )  # fmt: skip
 
-    receiver: End
+    receiver: LinkEnd
 
     def __init__(self, links: "Links", source: int, target: int) -> None:
         self._links = links
@@ -336,7 +336,7 @@ class Links:
         self.break_after = 20.0
         self.dial_timeout = 5.0
         self.stalled: dict[Direction, None] = {}
-        self.ends: dict[int, dict[int, End]] = {}  # Each peer's open ends, by number.
+        self.ends: dict[int, dict[int, LinkEnd]] = {}  # Each peer's open ends, by number.
         self.senders: dict[int, Sender] = {}
         self._sides: dict[int, Side] = {}
         self._numbers = count(1)
@@ -349,7 +349,7 @@ class Links:
         self._sides[side.index] = side
         self.ends[side.index] = {}
 
-    def lives(self, end: End) -> bool:
+    def lives(self, end: LinkEnd) -> bool:
         """Return whether the process that opened this end is still running."""
         return end.side.presence is Presence.RUNNING and self.kernel.boot(end.side.index) == end.boot
 
@@ -414,8 +414,8 @@ class Links:
     def _open(self, source: Side, accepting: Side, address: Address, detour: Detour | None) -> None:
         kernel = self.kernel
         here, there = source.index, accepting.index
-        dialler = End(source, kernel.boot(here), next(self._numbers), self, there)
-        acceptor = End(accepting, kernel.boot(there), next(self._numbers), self, here)
+        dialler = LinkEnd(source, kernel.boot(here), next(self._numbers), self, there)
+        acceptor = LinkEnd(accepting, kernel.boot(there), next(self._numbers), self, here)
         dialler.other, acceptor.other = acceptor, dialler
         dialler.out.receiver, acceptor.out.receiver = acceptor, dialler
         dialler.out.detour = acceptor.out.detour = detour
@@ -425,27 +425,27 @@ class Links:
         self.register(dialler)
         source.on_link_opened(dialler, address, True)
 
-    def register(self, end: End) -> None:
+    def register(self, end: LinkEnd) -> None:
         """Mark an end as open."""
         end.open = True
         self.ends[end.side.index][end.number] = end
 
     # --- sending ----------------------------------------------------------------------------------
 
-    def send(self, end: End, message: Any, size: int) -> None:
+    def send(self, end: LinkEnd, message: Any, size: int) -> None:
         """Send a message in order with the other messages of this end."""
         if end.open:
             self.message_bytes += size
             self.carrier.message(end.out, message, size)
 
-    def send_body(self, end: End, body: Body) -> None:
+    def send_body(self, end: LinkEnd, body: Body) -> None:
         """Send a chunk body. `on_body_sent` is called when its last byte has left."""
         if end.open:
             self.carrier.body(end.out, body, body.length)
 
     # --- closing ----------------------------------------------------------------------------------
 
-    def close(self, end: End) -> None:
+    def close(self, end: LinkEnd) -> None:
         """Close a link from this end. The other end sees the close after the messages already sent."""
         if end.open:
             self._forget(end)
@@ -453,7 +453,7 @@ class Links:
             self.carrier.close(end.out)
             self.carrier.message(end.out, _FIN, 0)
 
-    def break_end(self, end: End, reason: str) -> None:
+    def break_end(self, end: LinkEnd, reason: str) -> None:
         """Break one end of a link, and notify its peer."""
         if end.open:
             self._forget(end)
@@ -462,7 +462,7 @@ class Links:
             if self.lives(end):
                 end.side.on_link_broken(end, reason)
 
-    def reset(self, end: End) -> None:
+    def reset(self, end: LinkEnd) -> None:
         """Break a link at both ends, like a firewall that has lost its connection table."""
         self.break_end(end, "connection reset")
         self.break_end(end.other, "connection reset")
@@ -479,7 +479,7 @@ class Links:
                 other = end.other
                 self.kernel.at(when, other.side.index, other.boot, self.break_end, other, "connection reset")
 
-    def _forget(self, end: End) -> None:
+    def _forget(self, end: LinkEnd) -> None:
         end.open = False
         self.ends[end.side.index].pop(end.number, None)
 
@@ -517,6 +517,6 @@ class Links:
             self.kernel.after(wait + self.network.weather.retransmit_after, direction.resume)
 
 
-def ends_of(links: Links, one: int, other: int) -> list[End]:
+def ends_of(links: Links, one: int, other: int) -> list[LinkEnd]:
     """Return the open ends at peer `one` of its links with peer `other`."""
     return [end for end in links.ends[one].values() if end.other.side.index == other]

@@ -121,7 +121,7 @@ class Folder:
         path = self._path(record.key)
         present, rule = self._present.get(path), self.rule(record.kind, record.name)
         is_limited = record.kind in self._oracle.machines[self.machine].keeps
-        is_history = path not in self.last and record.life.published_at / 1e3 <= self.began_at
+        is_history = path not in self.last and record.attrs.published_at / 1e3 <= self.began_at
         return (
             any(_is_same(one, record) for one in self._taken.get(path, ()))
             or self._lacks_target(record, forgets=True)

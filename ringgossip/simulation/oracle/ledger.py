@@ -120,8 +120,8 @@ class Version:
     @property
     def position(self) -> float:
         """Its place in a series: the file's time, but no later than its publication."""
-        life = self.records[0].life
-        return min(life.modified_ns / 1e9, life.published_at / 1e3)
+        attrs = self.records[0].attrs
+        return min(attrs.modified_ns / 1e9, attrs.published_at / 1e3)
 
     def is_found_after(self, other: "Version") -> bool:
         """Return whether a starting peer found both, and this has the higher step, whatever its time."""
@@ -199,8 +199,8 @@ class Ledger:
         )
         if is_same_disk and "rollback_of" not in theirs.metadata:
             return False  # The user has overwritten the very file that `other` was published from.
-        published = min(other.at, theirs.life.published_at / 1e3)
-        return found.records[0].life.modified_ns / 1e9 + self.slack < published
+        published = min(other.at, theirs.attrs.published_at / 1e3)
+        return found.records[0].attrs.modified_ns / 1e9 + self.slack < published
 
     def prefer(self, record: Record, known: Iterable[Record]) -> None:
         """Note that a user published this version on a node that knew the records `known`."""
@@ -249,8 +249,8 @@ class Ledger:
         if (
             KINDS[record.kind].live or record in self.offloaded
         ):  # An earlier epoch ages from its own last version.
-            lifetimes = (one.life.lifetime for one in self.since(record) if one.expires_at)
-            ends += [record.life.published_at // 1000 + lifetime for lifetime in lifetimes]
+            lifetimes = (one.attrs.lifetime for one in self.since(record) if one.expires_at)
+            ends += [record.attrs.published_at // 1000 + lifetime for lifetime in lifetimes]
         return any(end <= self.now + self.slack for end in ends)
 
     def may_be_outnumbered(self, record: Record) -> bool:
@@ -277,7 +277,7 @@ class Ledger:
 
     def surely_newer(self, other: Version, version: Version) -> bool:
         """Return whether `other` follows `version` in a series, by file time and by publication."""
-        last = version.records[-1].life.published_at / 1e3
+        last = version.records[-1].attrs.published_at / 1e3
         return other.cause is Cause.USER and other.position > max(version.at, last) + self.slack
 
     def may_be_ended(self, record: Record) -> bool:

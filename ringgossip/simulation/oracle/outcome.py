@@ -68,7 +68,7 @@ class Outcome:
         return any(
             one.withdrawn or any(one in machine.held for machine in stores)
             for one in known
-            if one.origin != ended.origin and one.life.cutoff > ended.life.position
+            if one.origin != ended.origin and one.attrs.cutoff > ended.attrs.position
         )
 
     def violations(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
@@ -133,7 +133,7 @@ class Outcome:
                 yield Violation("latest_counts", "an artifact came back after its end", label(newest))
             if here.stores and self._is_ended_in_bucket(newest):
                 yield Violation("latest_counts", "the bucket brought back what had ended", label(newest))
-            if not (newest.life.pinned or newest.life.is_exempt) and self._is_outnumbered(here, newest):
+            if not (newest.attrs.pinned or newest.attrs.is_exempt) and self._is_outnumbered(here, newest):
                 detail = f"{here.name} lists {label(newest)}"
                 yield Violation("space_returns", "`newest` leaves too many names", detail)
 
@@ -175,7 +175,7 @@ class Outcome:
                 continue
             # A cutoff stops at the oldest target.
             if author.name != record.origin and any(
-                0 < one.life.position <= record.life.position for one in targets
+                0 < one.attrs.position <= record.attrs.position for one in targets
             ):
                 continue
             if author.name != record.origin and not (rule.authors == "all" and version.series == rule):
@@ -183,8 +183,8 @@ class Outcome:
             newer = [
                 one
                 for one in here.known.values()
-                if one.origin == author.name and not here.unlisted(one) and not one.life.pinned
-                if not one.life.is_exempt
+                if one.origin == author.name and not here.unlisted(one) and not one.attrs.pinned
+                if not one.attrs.is_exempt
                 if series_of(author.retention, one.key) == rule == ledger.version_of[one].series
                 if ledger.surely_newer(ledger.version_of[one], version) and one.kind in author.reads
                 if is_safe({each.name: each.lasting for each in staying if one in each.held}, author.name)
@@ -196,9 +196,9 @@ class Outcome:
     def _count_of_others(self, here: Machine, author: Machine, rule: RetentionRule) -> int:
         """Return the largest `newest` among other authors' listed names, which binds `author` too."""
         counts = (
-            other.life.newest
+            other.attrs.newest
             for other in here.known.values()
-            if other.origin != author.name and not here.unlisted(other) and not other.life.pinned
+            if other.origin != author.name and not here.unlisted(other) and not other.attrs.pinned
             if series_of(author.retention, other.key) == rule
         )
         return max(counts, default=0) if rule.authors == "all" else 0
@@ -218,7 +218,7 @@ class Outcome:
             if (here.name, key) in oracle.pins:
                 continue
             counted[key.kind] += key.origin != here.name and not self._may_be_leased(here, key)
-            if all(one.life.offloaded and one.root != newest.root for one in held):
+            if all(one.attrs.offloaded and one.root != newest.root for one in held):
                 continue  # A later file's expiry does not end these.
             is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1
             is_overdue = 0 < newest.expires_at < ledger.now - ledger.slack - here.behind
@@ -231,12 +231,12 @@ class Outcome:
                     yield Violation("space_returns", "more than one ended checkpoint stays", what)
             elif is_expired and self._has_newer(here, held[-1]):
                 yield Violation("space_returns", "an expired copy stays", what)
-            if newest.life.pinned or here.unlisted(newest) or self._may_be_leased(here, key):
+            if newest.attrs.pinned or here.unlisted(newest) or self._may_be_leased(here, key):
                 continue
             versions = max(ledger.max_versions(ledger.version_of[one]) for one in held)
             if ledger.was_shared(key) and self._may_keep_previous(held[-1]):
                 versions = max(versions, 2)
-            roots = {one.root for one in held if not one.life.offloaded}
+            roots = {one.root for one in held if not one.attrs.offloaded}
             # A holder keeps what it has served from its history for ten minutes, which outlast the story.
             roots -= {record.root for record in ledger.signed[key] if "rollback_of" in record.metadata}
             if not KINDS[key.kind].live and len(roots) > versions:
@@ -280,11 +280,11 @@ class Outcome:
         unpinned = (record for record in here.held if (here.name, record.key) not in self._oracle.pins)
         known = (here.known.get(record.key, record) for record in unpinned)
         series = [other for other in known if (other.origin, other.series) == (end.origin, end.series)]
-        last = max(series, key=lambda other: other.life.position)
-        after = end.life.published_at + 1000 * self._ledger.slack
+        last = max(series, key=lambda other: other.attrs.position)
+        after = end.attrs.published_at + 1000 * self._ledger.slack
         rotated = {record.key for record in self._ledger.rotated}
         ends = (other for other in series if other.withdrawn and other.key in rotated)
-        return not here.unlisted(last) and any(other.life.published_at > after for other in ends)
+        return not here.unlisted(last) and any(other.attrs.published_at > after for other in ends)
 
     def _has_newer(self, here: Machine, record: Record) -> bool:
         """Return whether a node holds a listed member of an expired version's series that is newer."""

@@ -176,7 +176,7 @@ class Oracle:
         if (name, record.key) in self.pins and record.origin != name:
             raise Violation("reports_true", "a pinned copy was removed", what)
         newest = here.known.get(record.key, record)
-        is_exempt = newest.life.pinned and not newest.withdrawn and newest.life.since < record.sequence
+        is_exempt = newest.attrs.pinned and not newest.withdrawn and newest.attrs.since < record.sequence
         if ledger.is_withdrawn(record, Cause.USER, Cause.RENAMED):
             # Only `gc` without --force promises that a copy of what was withdrawn stays.
             if any(gcs) or not gcs or record.kind in here.keeps or ledger.may_be_aged(record):
@@ -184,7 +184,7 @@ class Oracle:
         elif ledger.may_be_aged(record) and not is_exempt:
             return
         if ledger.may_be_outnumbered(record) and not is_exempt:
-            if not any(gcs) and not newest.life.renamed:
+            if not any(gcs) and not newest.attrs.renamed:
                 self._expired_by_count(here, record, what)
             return
         others = self._elsewhere(name, _PLEDGE_SECONDS)
@@ -254,8 +254,8 @@ class Oracle:
             detail = f"{len(holders)} of {copies} lasting nodes verified {key.text}"
             raise Violation("nothing_lost", "offload deleted a file that others had not verified", detail)
         newest = here.known[key]
-        by_count = any(rule.newest for rule in matching(here.retention, key)) and not newest.life.pinned
-        if not force and (newest.expires_at or newest.withdrawn or (by_count and not newest.life.is_exempt)):
+        by_count = any(rule.newest for rule in matching(here.retention, key)) and not newest.attrs.pinned
+        if not force and (newest.expires_at or newest.withdrawn or (by_count and not newest.attrs.is_exempt)):
             raise Violation("nothing_lost", "offload deleted a file that will expire", key.text)
         self.ledger.offloaded.add(newest)
         self.offloaded.add(self.ledger.version_of[newest])

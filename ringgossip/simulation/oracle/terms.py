@@ -11,23 +11,23 @@ from ringgossip.simulation.oracle.safety import Oracle, Violation, label
 
 def require_terms(oracle: Oracle, record: Record, asked: Asked) -> None:
     """Judge a version that has just entered the ledger."""
-    ledger, life = oracle.ledger, record.life
+    ledger, attrs = oracle.ledger, record.attrs
     named = ledger.named(record.key)  # A rollback inherits terms, also from another author.
     rules = [rule for version in named for rule in matching(ledger.rules[version.key.origin], record.key)]
     sources = (
         version for version in named if version.root == record.root or "rollback_of" in record.metadata
     )
     lifetimes = {version.asked.lifetime for version in sources} | {rule.seconds for rule in rules}
-    if life.lifetime and life.lifetime not in lifetimes:
+    if attrs.lifetime and attrs.lifetime not in lifetimes:
         raise Violation("nothing_lost", "a version has a lifetime that no user gave", label(record))
     was_offloaded = any(version.asked.offloads for version in named)  # Such a name is spared.
-    if not (life.lifetime or was_offloaded) and _needs_lifetime(
+    if not (attrs.lifetime or was_offloaded) and _needs_lifetime(
         oracle.machines[record.origin], record, asked
     ):
         raise Violation("space_returns", "a version lacks its lifetime", label(record))
-    if life.pinned and record.key not in oracle.ever_pinned:
+    if attrs.pinned and record.key not in oracle.ever_pinned:
         raise Violation("space_returns", "a version has a pin that no user set", label(record))
-    if life.offloaded and not was_offloaded:
+    if attrs.offloaded and not was_offloaded:
         raise Violation("space_returns", "a version is marked although no user offloaded it", label(record))
 
 

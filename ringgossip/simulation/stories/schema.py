@@ -23,8 +23,8 @@ from ringgossip.config.loading import host_config
 from ringgossip.config.settings import DeliverRule, Keep, ShareFolder, Streams, check_zone
 from ringgossip.config.yaml_nodes import (
     Document,
+    FilePosition,
     KeyPath,
-    Place,
     Problem,
     dotted,
     read_document,
@@ -235,7 +235,7 @@ def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
         ready = [host for host in rules.hosts.values() if host.state == "ready"]
         if not any(host.reachable for host in ready):
             why = "that is ready can be dialled" if ready else "is ready"
-            place = document.place_of(("hosts",))
+            place = document.position_of(("hosts",))
             where = f"{path}:{place.line}:{place.column}"
             raise ConfigError(f"{where}: hosts: none {why}: there is nothing to simulate")
         document = read_text(ordinary_day(path, rules), str(path))
@@ -611,10 +611,10 @@ class _Reader:
 
     def _problem(self, path: KeyPath, text: str, *, at_key: bool = False) -> None:
         place = self._document.keys.get(path) if at_key else None
-        self._problems.append(Problem(place or self._document.place_of(path), dotted(path), text))
+        self._problems.append(Problem(place or self._document.position_of(path), dotted(path), text))
 
-    def _where(self, place: Place | None) -> str:
-        place = place or Place(1, 1)
+    def _where(self, place: FilePosition | None) -> str:
+        place = place or FilePosition(1, 1)
         return f"{self._path}:{place.line}:{place.column}"
 
     def _raise(self) -> None:
@@ -626,7 +626,7 @@ def _ready(line: str, path: Path) -> Problem:
     """Parse a formatted error line back into a `Problem`, so that all problems sort in file order."""
     row, column, rest = line.removeprefix(f"{path}:").split(":", 2)
     key, _, text = rest.strip().partition(": ")
-    return Problem(Place(int(row), int(column)), key, text)
+    return Problem(FilePosition(int(row), int(column)), key, text)
 
 
 def files_of(said: Mapping[str, Any], path: Path) -> list[tuple[dict[str, Any], str, Path]]:

@@ -83,7 +83,7 @@ class Reader:
         self._document = document
 
     def refuse(self, at: KeyPath, text: str) -> ConfigError:
-        place = self._document.keys.get(at, self._document.place_of(at))
+        place = self._document.keys.get(at, self._document.position_of(at))
         problem = Problem(place, dotted(at), text)
         return ConfigError(problem.line(str(self._path)))
 
@@ -173,7 +173,7 @@ def read_study(path: Path) -> Study:
     """Read a study file. Raises `ConfigError` for the first problem in it."""
     document = read_document(path)
     if document.problems:
-        raise ConfigError(sorted(document.problems, key=lambda problem: problem.place)[0].line(str(path)))
+        raise ConfigError(sorted(document.problems, key=lambda problem: problem.position)[0].line(str(path)))
     return Reader(path, document).study()
 
 

@@ -12,7 +12,7 @@ from zlib import crc32
 from ringgossip._base.signature import Signature
 from ringgossip.config.settings import ShareFolder
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.filters import fits
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Marks, PublishedFile, Settling
@@ -55,7 +55,7 @@ class SharedFolder:
             for settling, records in self._entries.items()
             if settling.share.sends_saves
         }
-        self.ends: list[tuple[Record, Life]] = []  # what the mirrors gave up in the last scan
+        self.ends: list[tuple[Record, VersionAttributes]] = []  # what the mirrors gave up in the last scan
         self.releases: list[Record] = []
         for settling, records in self._entries.items():
             kind, found = settling.share.kind, self._found(settling.share)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import mirror_series
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
+from ringgossip.content.record import NO_ATTRS, ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed
 from ringgossip.filters import fits
@@ -201,14 +201,14 @@ class User:
             rules = self._world.specs[node.index].rules.retention
             asked = Asked(cause, versions, lifetime, rules, is_shared, committed is not None, offloaded)
             self._witness.asks(node, ticket, asked)
-        life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
-        life = life._replace(
+        attrs = VersionAttributes(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
+        attrs = attrs._replace(
             preexisting=preexisting, one_version=versions == 1, offloaded=offloaded, undoable=is_shared
         )
-        life = life._replace(partners=statement.partners, published_at=published_at)
+        attrs = attrs._replace(partners=statement.partners, published_at=published_at)
         mirrors = (share for share in self._world.specs[node.index].share if share.mirror)
         if not offloaded and any(share.kind == name[0] and fits(name[1], share.match) for share in mirrors):
-            life = life._replace(series=mirror_series(*name))
+            attrs = attrs._replace(series=mirror_series(*name))
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
         metadata = {
             **file.metadata,
@@ -224,7 +224,7 @@ class User:
             name[1],
             *content,
             revive=revive,
-            life=life,
+            attrs=attrs,
             restores=restores,
             scanned=not revive,
             forced=committed is not None,
@@ -270,7 +270,7 @@ class User:
                 self._witness.asks(self._node, ticket, Asked(Cause.RENAMED if renamed else Cause.USER))
             self._node.give(VERB, ticket, _with(core.withdraw, renamed=renamed), ticket, key)
 
-    def expire(self, record: Record, end: Life) -> None:
+    def expire(self, record: Record, end: VersionAttributes) -> None:
         """End a name that a mirror has given up."""
         if (core := self.core) is not None:
             if self._witness is not None:
@@ -397,12 +397,12 @@ class User:
                 self.request("offload", request, lambda holders: verified(answer.record))
 
         before = core.query.record(key)
-        life = NO_LIFE if before is None or before.withdrawn else before.life
-        versions = life.versions if life.versions > 1 or life.one_version else None
+        attrs = NO_ATTRS if before is None or before.withdrawn else before.attrs
+        versions = attrs.versions if attrs.versions > 1 or attrs.one_version else None
         self.publish(
             name,
             versions=versions,
-            lifetime=life.given_lifetime,
+            lifetime=attrs.given_lifetime,
             offloaded=True,
             revive=False,
             then=published,

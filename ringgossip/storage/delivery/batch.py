@@ -26,7 +26,7 @@ from ringgossip.storage.files.disk import Signature, Steps, free_bytes, require_
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 
-class Placed(NamedTuple):
+class DeliveredFile(NamedTuple):
     """The result of `Batch.place`."""
 
     signature: Signature | None
@@ -107,7 +107,7 @@ class Batch:
 
     def place(
         self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool, is_lines: bool = False
-    ) -> Placed:
+    ) -> DeliveredFile:
         """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""
         target = self._folder / path
         if (moved := self.new_folders.place(path)) is not None:
@@ -133,11 +133,15 @@ class Batch:
         self._recovery.return_additions(path, lane)
         return self._placed(target, staged, new, missing)
 
-    def _placed(self, target: Path, staged: Signature | None, new: Content, missing: list[str]) -> Placed:
+    def _placed(
+        self, target: Path, staged: Signature | None, new: Content, missing: list[str]
+    ) -> DeliveredFile:
         unsynced = [target.parent, *((self._folder / made).parent for made in missing)]
-        return Placed(_after_rename(staged, signature_at(target, new.files)), unsynced)
+        return DeliveredFile(_after_rename(staged, signature_at(target, new.files)), unsynced)
 
-    def conclude(self, order: Order, path: str, entry: Entry, found: Found, placed: Placed) -> Steps[None]:
+    def conclude(
+        self, order: Order, path: str, entry: Entry, found: Found, placed: DeliveredFile
+    ) -> Steps[None]:
         """Make a placement durable, store the final entry, and delete what was replaced."""
         entry = entry._replace(signature=placed.signature)
         yield from self.rounds.commit(placed.unsynced, path, entry, durable=False)

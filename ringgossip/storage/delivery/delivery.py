@@ -28,7 +28,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, may_append
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.storage.delivery.appending import Chunks, append
-from ringgossip.storage.delivery.batch import Batch, Placed
+from ringgossip.storage.delivery.batch import Batch, DeliveredFile
 from ringgossip.storage.delivery.contents import (
     begins_with,
     copy_file,
@@ -45,7 +45,7 @@ from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import Lane
 from ringgossip.storage.delivery.swapping import is_open_for_writing
-from ringgossip.storage.delivery.takings import Takings
+from ringgossip.storage.delivery.takings import ConsumedPaths
 from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
 from ringgossip.storage.files.disk import Signature, Steps, set_mtime
 from ringgossip.storage.files.folders import list_folder, scan
@@ -67,7 +67,7 @@ class Delivery:
         ledger: Ledger,
         ownership: Ownership,
         remover: Remover,
-        takings: Takings,
+        consumed: ConsumedPaths,
     ) -> None:
         self._order = order
         self._batch = batch
@@ -75,7 +75,7 @@ class Delivery:
         self._ledger = ledger
         self._ownership = ownership
         self._remover = remover
-        self._takings = takings
+        self._consumed = consumed
         self._sidecars = Sidecars(
             order=order, batch=batch, folder=folder, ledger=ledger, ownership=ownership, remover=remover
         )
@@ -99,7 +99,7 @@ class Delivery:
         self._require_no_lines_lost(found)
         if found.users:
             if self._is_this_version(found.users):
-                self._takings.leave(self._path, self._record, self._order.once)  # It stays the user's.
+                self._consumed.leave(self._path, self._record, self._order.once)  # It stays the user's.
                 return False
             found = self._take_from_user(found.users)
         self._sidecars.read()
@@ -142,7 +142,7 @@ class Delivery:
         self._content = listed
 
     def _adopt_unlabelled(self) -> None:
-        modified_ns = self._record.life.modified_ns
+        modified_ns = self._record.attrs.modified_ns
         if self._ownership.is_unlabelled_delivery(self._path, self._content, modified_ns, self._order):
             self._before = self._before.after_delivery(self._record, self._content, UNVERIFIED)
             self._ledger.put(self._path, self._before)
@@ -161,9 +161,9 @@ class Delivery:
         if found.ours in self._before.contents:
             return
         if self._order.once:
-            is_news = self._takings.note_taken(self._path)
+            is_news = self._consumed.note_taken(self._path)
         else:
-            is_news = self._takings.note_deleted(self._path, self._order.mirrored) != self._before.is_away
+            is_news = self._consumed.note_deleted(self._path, self._order.mirrored) != self._before.is_away
         if is_news:
             raise Unsettled(RACED)
 
@@ -315,7 +315,7 @@ class Delivery:
         after = self._before.after_delivery(self._record, self._wanted, found.signature)
         # A marker has the same content in every version, so its target counts too.
         changes = found.ours != self._wanted or self._before.target != after.target
-        placed = Placed(found.signature)
+        placed = DeliveredFile(found.signature)
         if changes:
             after = after._replace(run_due=self._order.run)
             outdated = self._sidecars.outdated(self._is_new, found.is_superseded, is_users=bool(found.users))
@@ -358,7 +358,7 @@ class Delivery:
         self._ownership.require_unchanged(self._path, found)
         self._sidecars.vacate(outdated, found.is_superseded)
 
-    def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[Placed]:
+    def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[DeliveredFile]:
         """Take steps 1 to 4."""
         if self._record.is_jsonl and found.signature and is_open_for_writing(self._folder / self._path):
             raise Blocked("a program has it open for writing; let that program use a path of its own")
@@ -382,7 +382,7 @@ class Delivery:
         if self._order.index:
             self._remover.remove_one(self._order.index)
         # The files of a folder get their names last, because a program may search hidden folders.
-        inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
+        inner = name_files(lane.new, self._listing, self._record.attrs.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games
         placed = self._batch.place(
             lane, self._path, found, self._wanted, is_database=is_database, is_lines=self._record.is_jsonl
@@ -391,14 +391,14 @@ class Delivery:
         for step in numbered_folders(self._record.name)[-1:] if self._record.kind == "models" else ():
             with suppress(PermissionError):  # The folder is another user's.
                 by_node = self._path.removesuffix(self._record.name.removesuffix("/"))
-                set_mtime(self._folder / by_node / step, self._record.life.modified_ns)
+                set_mtime(self._folder / by_node / step, self._record.attrs.modified_ns)
         subfolders = [self._folder / self._path / subfolder for subfolder in inner]
         return placed._replace(unsynced=[*placed.unsynced, *subfolders])
 
     def _stage(self, staged: Path) -> list[Path]:
         """Stage a verified copy or a link; return the files to sync."""
         source = self._order.source
-        modified_ns = self._record.life.modified_ns
+        modified_ns = self._record.attrs.modified_ns
         if source.chunks is not None and not source.path.is_file():
             with staged.open("xb", buffering=0) as file:
                 append(file.fileno(), source.chunks, 0)
@@ -484,7 +484,7 @@ class Delivery:
         if Signature.of(os.fstat(fd)) != signature:
             raise Unsettled(RACED)
         append(fd, chunks, signature.size, is_lines=self._record.is_jsonl)
-        set_mtime(fd, self._record.life.modified_ns)
+        set_mtime(fd, self._record.attrs.modified_ns)
         after = Entry.of(self._record)._replace(contents=(new,), run_due=self._order.run)
         self._batch.label(fd, self._path, after)
         sync_file(fd)

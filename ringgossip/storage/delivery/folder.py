@@ -26,7 +26,7 @@ from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.delivery.swapping import swap_in
-from ringgossip.storage.delivery.takings import Takings
+from ringgossip.storage.delivery.takings import ConsumedPaths
 from ringgossip.storage.files.disk import in_step, sync_folder
 from ringgossip.storage.holdings.written import WrittenReplicas
 
@@ -53,7 +53,7 @@ class DeliveryFolder:
             staging=self._staging,
             recovery=self._recovery,
         )
-        self._takings = Takings(
+        self._consumed = ConsumedPaths(
             folder=folder, ledger=ledger, ownership=self._ownership, remover=self._remover
         )
         with contextlib.suppress(OSError):  # The first delivery reports an unusable folder.
@@ -71,9 +71,9 @@ class DeliveryFolder:
         self.remove = self._remover.remove
         self.is_link_target = self._remover.is_link_target
         self.ousted = self._remover.ousted
-        self.note_taken = self._takings.note_taken
-        self.note_deleted = self._takings.note_deleted
-        self.leave = self._takings.leave
+        self.note_taken = self._consumed.note_taken
+        self.note_deleted = self._consumed.note_deleted
+        self.leave = self._consumed.leave
 
     def adopt(self, retired: Iterable[Mapping[str, Entry]]) -> None:
         """Fill an empty ledger from the one that this folder had at another path, or in another cluster.
@@ -135,7 +135,7 @@ class DeliveryFolder:
             ledger=self.ledger,
             ownership=self._ownership,
             remover=self._remover,
-            takings=self._takings,
+            consumed=self._consumed,
         )
 
     def hand_over(self, path: str, written: WrittenReplicas) -> bool:

@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, has_listed_sidecars, unpack
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, Entry
-from ringgossip.storage.delivery.batch import Batch, Placed
+from ringgossip.storage.delivery.batch import Batch, DeliveredFile
 from ringgossip.storage.delivery.contents import signature_at, write_file
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged
@@ -136,7 +136,7 @@ class Sidecars:
                 self._remover.claim(path, subject.key.kind)
             except Blocked as error:
                 raise Blocked(f"its sidecar {PurePosixPath(path).name} is left out: {error}") from None
-            changed |= yield from self._place_one(path, subject, order.bundle.record.life.modified_ns)
+            changed |= yield from self._place_one(path, subject, order.bundle.record.attrs.modified_ns)
         return changed
 
     def _place_one(self, path: str, subject: Entry, modified_ns: int) -> Steps[bool]:
@@ -158,7 +158,7 @@ class Sidecars:
             if self._ownership.has(path, found.users, wanted):
                 return False  # It stays the user's.
             self._ownership.require_replaceable(path, found.users, order, wanted not in entry.contents)
-        placed = Placed(found.signature)
+        placed = DeliveredFile(found.signature)
         if found.ours != wanted:
             lane = self._batch.lane(order)
             write_file(lane.new, self._new[path], modified_ns)

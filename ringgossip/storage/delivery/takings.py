@@ -12,7 +12,7 @@ from ringgossip.storage.delivery.ownership import Ownership
 from ringgossip.storage.delivery.removing import Remover
 
 
-class Takings:
+class ConsumedPaths:
     """The paths of one folder that programs have taken over. Methods block."""
 
     def __init__(self, *, folder: Path, ledger: Ledger, ownership: Ownership, remover: Remover) -> None:

@@ -24,13 +24,13 @@ def would_go_back(file: Path, record: Record) -> bool:
     The first trainer to get a peer has missed a promotion, so its model is a month older than a player's.
     A time in the future says nothing about a file's age.
     """
-    life = record.life
-    if not life.preexisting or not life.modified_ns or KINDS[record.kind].live or is_rollback(record):
+    attrs = record.attrs
+    if not attrs.preexisting or not attrs.modified_ns or KINDS[record.kind].live or is_rollback(record):
         return False
     with suppress(OSError, ArtifactRefused):  # a dangling link, or a folder that no artifact can be
         states = [state for entry, state in scan(file) if entry.is_file] if file.is_dir() else [file.stat()]
         modified_ms = max((state.st_mtime_ns for state in states), default=0) // 10**6
-        return life.saved_at < modified_ms <= 1000 * (wall_time() + _CLOCK_SLACK)
+        return attrs.saved_at < modified_ms <= 1000 * (wall_time() + _CLOCK_SLACK)
     return False
 
 

@@ -575,14 +575,14 @@ def in_step(works: Iterable[Steps[T]]) -> list[T | Exception]:
     running = dict(enumerate(works))
     results: dict[int, T | Exception] = {}
     while running:
-        for place, work in list(running.items()):
+        for position, work in list(running.items()):
             try:
                 next(work)
             except Exception as end:
-                results[place] = end.value if isinstance(end, StopIteration) else end
-                del running[place]
+                results[position] = end.value if isinstance(end, StopIteration) else end
+                del running[position]
             advanced()
-    return [results[place] for place in range(len(results))]
+    return [results[position] for position in range(len(results))]
 
 
 def only(results: list[T | Exception]) -> T:

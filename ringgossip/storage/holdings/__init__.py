@@ -1,4 +1,4 @@
-"""The versions that we hold. A `Place` is one file or folder that stores a content."""
+"""The versions that we hold. A `StoredFile` is one file or folder that stores a content."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,7 @@ from ringgossip.content.record import Record
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage
 from ringgossip.storage.holdings.reader import Reader
-from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.holdings.table import StoredFiles
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
 from ringgossip.storage.holdings.whole_copies import WholeCopies
 from ringgossip.storage.index.connection import Index
@@ -26,7 +26,7 @@ class Holdings:
         on_problem: Callable[[str], None],
         on_lost: Callable[[Record, str], None],
     ) -> None:
-        self.table = PlaceTable()
+        self.table = StoredFiles()
         self.copies = Copies(table=self.table, layout=layout, index=index, on_problem=on_problem)
         self.damage = Damage(table=self.table, copies=self.copies, on_lost=on_lost)
         self.reader = Reader(table=self.table, copies=self.copies, damage=self.damage)

@@ -8,7 +8,7 @@ holder they would never return. So it stays, as a changed replica does (`damage.
 from threading import Lock
 
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.stored_files import StoredFile
 
 
 class ChangedPredecessors:
@@ -16,20 +16,20 @@ class ChangedPredecessors:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._places: dict[Record, Place] = {}
+        self._stored_files: dict[Record, StoredFile] = {}
 
-    def add(self, record: Record, place: Place) -> None:
+    def add(self, record: Record, stored: StoredFile) -> None:
         with self._lock:
-            self._places[record] = place
+            self._stored_files[record] = stored
 
     def discard(self, record: Record) -> None:
         with self._lock:
-            self._places.pop(record, None)
+            self._stored_files.pop(record, None)
 
-    def all(self) -> dict[Record, Place]:
+    def all(self) -> dict[Record, StoredFile]:
         with self._lock:
-            return self._places.copy()
+            return self._stored_files.copy()
 
-    def of(self, key: ArtifactKey) -> dict[Record, Place]:
+    def of(self, key: ArtifactKey) -> dict[Record, StoredFile]:
         """Return those of one artifact."""
-        return {record: place for record, place in self.all().items() if record.key == key}
+        return {record: stored for record, stored in self.all().items() if record.key == key}

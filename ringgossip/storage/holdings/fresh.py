@@ -17,35 +17,35 @@ from typing import Final
 from ringgossip._base.clock import monotonic
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import Signature, read_at, read_bytes
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 
 FRESH_SECONDS: Final = 60.0  # An estimate. A transfer that takes longer is rarely limited by hashing.
 
 
-def mark_fresh(place: Place) -> None:
+def mark_fresh(stored: StoredFile) -> None:
     """Note that a file was hashed just now, and that any write since then changes its signature."""
-    if place.kind is PlaceKind.USER:
-        place.fresh_until = monotonic() + FRESH_SECONDS
+    if stored.kind is StoredFileKind.USER:
+        stored.fresh_until = monotonic() + FRESH_SECONDS
 
 
 def is_fresh(holdings: Holdings, root: bytes) -> bool:
     """Return whether a fresh file has this content, as far as the last read has shown."""
-    return any(monotonic() < place.fresh_until for place in holdings.table.places(root))
+    return any(monotonic() < stored.fresh_until for stored in holdings.table.stored_files(root))
 
 
 def read_fresh(holdings: Holdings, root: bytes, first: int, view: memoryview) -> bool:
     """Fill `view` from chunk `first` on, without hashing; return False if no fresh file has the content."""
-    for place in holdings.table.places(root):
-        if monotonic() >= place.fresh_until:
+    for stored in holdings.table.stored_files(root):
+        if monotonic() >= stored.fresh_until:
             continue
         # The verified read that follows a failure reports the error.
-        with contextlib.suppress(OSError, StoreError), holdings.files.get(place) as fd:
+        with contextlib.suppress(OSError, StoreError), holdings.files.get(stored) as fd:
             assert isinstance(fd, int)
-            count = read_at(fd, view, first * place.chunk_size)
-            if count == len(view) and Signature.of(os.fstat(fd)) == place.signature:
+            count = read_at(fd, view, first * stored.chunk_size)
+            if count == len(view) and Signature.of(os.fstat(fd)) == stored.signature:
                 return True
-        place.fresh_until = monotonic()
+        stored.fresh_until = monotonic()
     return False
 
 
@@ -53,15 +53,15 @@ def read_base(holdings: Holdings, root: bytes, index: int, hash_: bytes) -> memo
     """Return the chunk with this hash from another version of a fresh content; None if it needs hashing."""
     others = holdings.table.other_versions(root)
     bases = (other for other in others if holdings.manifests.has_chunk(other, index, hash_))
-    for place in (place for base in bases for place in holdings.table.places(base)):
-        if place.fresh_until == -math.inf or place.unsure:
+    for stored in (stored for base in bases for stored in holdings.table.stored_files(base)):
+        if stored.fresh_until == -math.inf or stored.unsure:
             continue
-        with contextlib.suppress(OSError, StoreError), holdings.files.get(place) as fd:
+        with contextlib.suppress(OSError, StoreError), holdings.files.get(stored) as fd:
             assert isinstance(fd, int)
-            chunk, state = read_bytes(fd, place.chunk_size, index * place.chunk_size), os.fstat(fd)
+            chunk, state = read_bytes(fd, stored.chunk_size, index * stored.chunk_size), os.fstat(fd)
             found = Signature.of(state)
             # Renaming the next save over a file unlinks it, which changes its ctime.
-            if found == place.signature or (not state.st_nlink and found.same_file(place.signature)):
-                place.used_as_base = monotonic()
+            if found == stored.signature or (not state.st_nlink and found.same_file(stored.signature)):
+                stored.used_as_base = monotonic()
                 return memoryview(chunk)
     return None

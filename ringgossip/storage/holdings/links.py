@@ -31,7 +31,7 @@ from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import remove, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.openers import has_opener
-from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.holdings.table import StoredFiles
 from ringgossip.storage.layout import Layout
 
 WAL_FROM: Final = 4 * 2**20  # An estimate: a smaller database is hashed in a few milliseconds.
@@ -56,7 +56,7 @@ def key_of_link(data: Path, target: Path, path: str) -> ArtifactKey | None:
 class Links:
     """The names in `linked/`. Thread-safe; methods block, and raise no `OSError`."""
 
-    def __init__(self, *, table: PlaceTable, layout: Layout) -> None:
+    def __init__(self, *, table: StoredFiles, layout: Layout) -> None:
         self._table = table
         self._layout = layout
         self._top = layout.data / _TOP
@@ -151,10 +151,10 @@ class Links:
     @contextlib.contextmanager
     def _keeping_ctimes(self, key: ArtifactKey) -> Iterator[None]:
         """Keep a new or removed hard link from counting as another program's change."""
-        untouched = [place for place in self._table.versions(key) if place.has_own_ctime()]
+        untouched = [stored for stored in self._table.versions(key) if stored.has_own_ctime()]
         yield
-        for place in untouched:
-            place.note_own_ctime()
+        for stored in untouched:
+            stored.note_own_ctime()
 
     # --- releasing --------------------------------------------------------------------------------
 

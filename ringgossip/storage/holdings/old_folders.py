@@ -21,7 +21,7 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.files.folders import FolderFiles, remove_all
-from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Index
 from ringgossip.storage.layout import Layout
@@ -53,14 +53,14 @@ class OldFolders:
         self._lock = Lock()
         self._waiting: dict[Path, _Old] = {}
 
-    def add(self, place: Place, *, damaged: bool = False, slot: ArtifactKey | None = None) -> None:
+    def add(self, stored: StoredFile, *, damaged: bool = False, slot: ArtifactKey | None = None) -> None:
         """Schedule the deletion of a folder that no longer stores any version that we hold."""
-        assert place.listing is not None
+        assert stored.listing is not None
         with self._lock:
-            self._waiting[place.path] = _Old(monotonic(), place.listing, damaged, slot)
+            self._waiting[stored.path] = _Old(monotonic(), stored.listing, damaged, slot)
         if not damaged:
-            shown = self._layout.shown(place.path)
-            self._index.call(partial(tables.put_old_folder, path=shown, listing=place.listing))
+            shown = self._layout.shown(stored.path)
+            self._index.call(partial(tables.put_old_folder, path=shown, listing=stored.listing))
 
     def delete_due(self, *, is_room: bool = True, at_once: bool = False) -> bool:
         """Delete the folders whose delay is over, or `at_once` all; return whether there were any."""

@@ -1,6 +1,6 @@
 """Read verified chunks of our copies, and detect changes by other programs.
 
-`inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the place
+`inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the file
 becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest. Otherwise a
 chunk that this process wrote or hashed, or that `incoming/hashed.py` restored, is trusted. A user's own file
 is hashed at every read; `fresh.py` has the one way around that.
@@ -23,108 +23,109 @@ from ringgossip.content.runs import split_run
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import PASSING, ChunkChanged, ChunkMissing, prefetch, read_at, store_error
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage
-from ringgossip.storage.holdings.table import PlaceTable, is_database
+from ringgossip.storage.holdings.table import StoredFiles, is_database
 from ringgossip.storage.index import tables
 
 
-def _is_lost(place: Place, problem: OSError) -> bool:
+def _is_lost(stored: StoredFile, problem: OSError) -> bool:
     """Return whether a read error is permanent, so that the file counts as lost."""
-    if place.kind in (PlaceKind.USER, PlaceKind.LIVE):
+    if stored.kind in (StoredFileKind.USER, StoredFileKind.LIVE):
         # A user's file stays published: it may become readable again, and there is no better copy.
         return problem.errno in (errno.ENOTDIR, errno.ELOOP, errno.EISDIR)
     if isinstance(problem, PermissionError):
         # An unreadable file counts as lost only if we can write to its folder to download it again.
-        return os.access(place.path.parent, os.W_OK)
+        return os.access(stored.path.parent, os.W_OK)
     return problem.errno not in PASSING
 
 
 class Reader:
     """All verified reads of stored copies go through this class. Thread-safe."""
 
-    def __init__(self, *, table: PlaceTable, copies: Copies, damage: Damage) -> None:
+    def __init__(self, *, table: StoredFiles, copies: Copies, damage: Damage) -> None:
         self._table = table
         self._copies = copies
         self._damage = damage
 
-    def await_base(self, root: bytes) -> Place | None:
+    def await_base(self, root: bytes) -> StoredFile | None:
         """Return a full snapshot of `root` for use as a delta base, if any; it is kept until `base_taken`."""
-        for place in self._table.places(root):
-            self.is_unchanged(place)
+        for stored in self._table.stored_files(root):
+            self.is_unchanged(stored)
         return self._table.hold_base(root)
 
     def read(self, root: bytes, index: int, view: memoryview) -> None:
         """Fill `view` with a verified chunk of a complete content.
 
-        Raises `ChunkMissing` if no place has it, and `ChunkChanged` if this read found the last copy damaged.
+        Raises `ChunkMissing` if no stored file has it, and `ChunkChanged` if this read found the last copy
+        damaged.
         """
         problem: StoreError = ChunkMissing("not here")
         for _ in range(3):
-            places = self._table.places(root)
-            for place in places:
+            stored_files = self._table.stored_files(root)
+            for stored in stored_files:
                 try:
-                    return self.read_place(place, index, view)
+                    return self.read_stored(stored, index, view)
                 except StoreError as failure:
                     problem = failure
-            if places == self._table.places(root):
+            if stored_files == self._table.stored_files(root):
                 break
         raise problem
 
     def read_run(self, root: bytes, first: int, view: memoryview) -> bool:
         """Fill `view` with verified adjacent chunks in one read; False if each needs its own `read`."""
-        for place in self._table.places(root):
-            if place.own is None and place.listing is None:  # One file holds all chunks.
+        for stored in self._table.stored_files(root):
+            if stored.own is None and stored.listing is None:  # One file holds all chunks.
                 with contextlib.suppress(StoreError):
-                    verified = place.verified
-                    self.read_file(place, first, view)
-                    self.inspect(place)
-                    for index, chunk in split_run(first, view, place.chunk_size):
-                        self._verify(place, verified, index, chunk)
+                    verified = stored.verified
+                    self.read_file(stored, first, view)
+                    self.inspect(stored)
+                    for index, chunk in split_run(first, view, stored.chunk_size):
+                        self._verify(stored, verified, index, chunk)
                     return True
         return False
 
     def length(self, root: bytes, index: int) -> int | None:
         """Return the length of a chunk, or None if the root is not stored here."""
-        places = self._table.places(root)
-        if not places:
+        stored_files = self._table.stored_files(root)
+        if not stored_files:
             return None
         try:
-            return chunk_length(index, places[0].size, places[0].chunk_size)
+            return chunk_length(index, stored_files[0].size, stored_files[0].chunk_size)
         except IndexError as problem:
             raise ChunkMissing(str(problem)) from None
 
-    def read_place(self, place: Place, index: int, view: memoryview) -> None:
-        """Like `read`, from one place."""
-        if place.kind is PlaceKind.UNDO and place.own is not None and index not in place.own:
-            return self._read_successor(place, index, view)
-        verified = place.verified  # `inspect` replaces the set when the file changes.
-        if place.own is not None and index not in place.own:
-            if place.source is not None:
-                return self._read_source(place, place.source, index, view)
-            assert place.base is not None
-            if not self._table.places(place.base):
-                return self._damage.lose(place, f"{place.path} is a delta whose base snapshot is gone")
-            self.read(place.base, index, view)
+    def read_stored(self, stored: StoredFile, index: int, view: memoryview) -> None:
+        """Like `read`, from one stored file."""
+        if stored.kind is StoredFileKind.UNDO and stored.own is not None and index not in stored.own:
+            return self._read_successor(stored, index, view)
+        verified = stored.verified  # `inspect` replaces the set when the file changes.
+        if stored.own is not None and index not in stored.own:
+            if stored.source is not None:
+                return self._read_source(stored, stored.source, index, view)
+            assert stored.base is not None
+            if not self._table.stored_files(stored.base):
+                return self._damage.lose(stored, f"{stored.path} is a delta whose base snapshot is gone")
+            self.read(stored.base, index, view)
         else:
-            self.read_file(place, index, view)
+            self.read_file(stored, index, view)
             # Check for modification after the read, so that a write during the read is noticed.
-            self.inspect(place, index)
-        return self._verify(place, verified, index, view)
+            self.inspect(stored, index)
+        return self._verify(stored, verified, index, view)
 
-    def _verify(self, place: Place, verified: BitSet | None, index: int, view: memoryview) -> None:
-        """Hash a chunk unless it is trusted; `verified` is the place's set from before the read."""
-        if place.verified is not verified or not place.is_verified(index):
-            if not self.matches(place.root, index, view):
+    def _verify(self, stored: StoredFile, verified: BitSet | None, index: int, view: memoryview) -> None:
+        """Hash a chunk unless it is trusted; `verified` is the file's set from before the read."""
+        if stored.verified is not verified or not stored.is_verified(index):
+            if not self.matches(stored.root, index, view):
                 return self._damage.lose(
-                    place, f"{place.path} was changed: chunk {index} is not what was signed"
+                    stored, f"{stored.path} was changed: chunk {index} is not what was signed"
                 )
             if verified is not None:
                 verified.add(index)
         return None
 
-    def _read_source(self, overlay: Place, source: Place, index: int, view: memoryview) -> None:
+    def _read_source(self, overlay: StoredFile, source: StoredFile, index: int, view: memoryview) -> None:
         """Fill `view` with a verified chunk from the user's file below an overlay."""
         try:
             with self._copies.files.get(source) as fd:
@@ -143,44 +144,46 @@ class Reader:
         overlay.overwritten_at = min(overlay.overwritten_at, monotonic())
         raise ChunkMissing(f"{reason}: free {bytes_text(overlay.size)}")
 
-    def _read_successor(self, undo: Place, index: int, view: memoryview) -> None:
+    def _read_successor(self, undo: StoredFile, index: int, view: memoryview) -> None:
         """Read a chunk that an undo file lacks from a later version of its replica."""
         for _ in range(2):  # An update in place may finish meanwhile.
-            for place in (one for key in self._table.keys_of(undo.root) for one in self._table.versions(key)):
-                if place.own is None or index in place.own:
-                    with contextlib.suppress(OSError, StoreError), self._copies.files.get(place) as fd:
+            for stored in (
+                one for key in self._table.keys_of(undo.root) for one in self._table.versions(key)
+            ):
+                if stored.own is None or index in stored.own:
+                    with contextlib.suppress(OSError, StoreError), self._copies.files.get(stored) as fd:
                         read_at(fd, view, index * undo.chunk_size)
                         if self.matches(undo.root, index, view):
                             return
         raise ChunkMissing("a later version has replaced it")
 
-    def read_file(self, place: Place, index: int, view: memoryview) -> None:
-        """Fill `view` with an unverified chunk of exactly this file; a permanent error loses the place."""
+    def read_file(self, stored: StoredFile, index: int, view: memoryview) -> None:
+        """Fill `view` with an unverified chunk of exactly this file; a permanent error loses the file."""
         try:
             try:
-                with self._copies.files.get(place) as fd:
-                    got = read_at(fd, view, index * place.chunk_size)
+                with self._copies.files.get(stored) as fd:
+                    got = read_at(fd, view, index * stored.chunk_size)
             except OSError as problem:
                 if problem.errno != errno.ESTALE:
                     raise
-                self._copies.files.reopen(place)  # The file server restarted, or the file handle changed.
-                with self._copies.files.get(place) as fd:
-                    got = read_at(fd, view, index * place.chunk_size)
+                self._copies.files.reopen(stored)  # The file server restarted, or the file handle changed.
+                with self._copies.files.get(stored) as fd:
+                    got = read_at(fd, view, index * stored.chunk_size)
         except ChunkChanged as problem:
-            return self._damage.lose(place, str(problem))
+            return self._damage.lose(stored, str(problem))
         except OSError as problem:
-            return self._unreadable(place, problem)
-        return None if got == len(view) else self._damage.lose(place, f"{place.path} was truncated")
+            return self._unreadable(stored, problem)
+        return None if got == len(view) else self._damage.lose(stored, f"{stored.path} was truncated")
 
-    def _unreadable(self, place: Place, problem: OSError) -> None:
-        """Raise `ChunkChanged` if this error loses the place, otherwise `StoreError`."""
+    def _unreadable(self, stored: StoredFile, problem: OSError) -> None:
+        """Raise `ChunkChanged` if this error loses the file, otherwise `StoreError`."""
         if isinstance(problem, FileNotFoundError):
-            self._damage.lose(place, f"{place.path} is gone")
-        reason = store_error(problem, f"{place.path} cannot be read")
-        if _is_lost(place, problem):
-            self._damage.lose(place, str(reason))
-        if not place.complained:
-            place.complained = True  # Report once, so that repeated requests do not flood the log.
+            self._damage.lose(stored, f"{stored.path} is gone")
+        reason = store_error(problem, f"{stored.path} cannot be read")
+        if _is_lost(stored, problem):
+            self._damage.lose(stored, str(reason))
+        if not stored.complained:
+            stored.complained = True  # Report once, so that repeated requests do not flood the log.
             self._copies.on_problem(str(reason))
         raise reason from None
 
@@ -215,92 +218,97 @@ class Reader:
 
     def prefetch(self, root: bytes, indices: Sequence[int]) -> None:
         """Start read-ahead of these chunks of a content, which delta coding will read one by one."""
-        for place in self._table.places(root)[:1]:
-            inside = [index for index in indices if index * place.chunk_size < place.size]
-            if place.own is not None and place.base is not None:
-                self.prefetch(place.base, [index for index in inside if index not in place.own])
-                inside = [index for index in inside if index in place.own]
-            with contextlib.suppress(OSError, StoreError), self._copies.files.get(place) as fd:
-                prefetch(fd, inside, place.chunk_size)
+        for stored in self._table.stored_files(root)[:1]:
+            inside = [index for index in indices if index * stored.chunk_size < stored.size]
+            if stored.own is not None and stored.base is not None:
+                self.prefetch(stored.base, [index for index in inside if index not in stored.own])
+                inside = [index for index in inside if index in stored.own]
+            with contextlib.suppress(OSError, StoreError), self._copies.files.get(stored) as fd:
+                prefetch(fd, inside, stored.chunk_size)
 
-    def inspect(self, place: Place, chunk: int | None = None) -> None:
-        """Compare a place of ours with its signature, without reading it; of a folder only `chunk`'s files.
+    def inspect(self, stored: StoredFile, chunk: int | None = None) -> None:
+        """Compare our file with its signature, without reading it; of a folder only `chunk`'s files.
 
-        A changed place becomes `unsure`. Raises `ChunkChanged` if it is missing or has another size,
+        A changed file becomes `unsure`. Raises `ChunkChanged` if it is missing or has another size,
         and `StoreError` if the disk fails for now.
         """
         with contextlib.suppress(OSError):
-            if place.kind is PlaceKind.USER or place.is_unmodified(chunk):
+            if stored.kind is StoredFileKind.USER or stored.is_unmodified(chunk):
                 return None
-        with self._copies.renaming, place.rewriting:
-            if place.kind in (PlaceKind.PREFIX, PlaceKind.UNDO):
+        with self._copies.renaming, stored.rewriting:
+            if stored.kind in (StoredFileKind.PREFIX, StoredFileKind.UNDO):
                 return None  # Its file grows, so each read is hashed instead.
             try:
-                found, entries = place.inspect()
+                found, entries = stored.inspect()
             except OSError as problem:
-                return self._unreadable(place, problem)
-            if found is None or found.size != place.size:
-                what = "size or type" if place.listing is None else "files"
-                return self._damage.lose(place, f"{place.path} was changed by another program (its {what})")
-            if not found.same_file(place.signature):
-                self._copies.files.reopen(place)
-                place.unverified().unsure, place.signature = True, found
-                self._table.add_unsure(place)
-            place.entry_signatures = entries
+                return self._unreadable(stored, problem)
+            if found is None or found.size != stored.size:
+                what = "size or type" if stored.listing is None else "files"
+                return self._damage.lose(stored, f"{stored.path} was changed by another program (its {what})")
+            if not found.same_file(stored.signature):
+                self._copies.files.reopen(stored)
+                stored.unverified().unsure, stored.signature = True, found
+                self._table.add_unsure(stored)
+            stored.entry_signatures = entries
         return None
 
-    def is_unchanged(self, place: Place) -> bool:
-        """Return whether a place is known to be intact, without reading it."""
+    def is_unchanged(self, stored: StoredFile) -> bool:
+        """Return whether a stored file is known to be intact, without reading it."""
         try:
-            self.inspect(place)
-            unchanged = place.kind is not PlaceKind.USER or place.is_unmodified(None)
+            self.inspect(stored)
+            unchanged = stored.kind is not StoredFileKind.USER or stored.is_unmodified(None)
         except (OSError, StoreError):
             return False
-        if place.base is not None and not any(map(self.is_unchanged, self._table.places(place.base))):
+        if stored.base is not None and not any(map(self.is_unchanged, self._table.stored_files(stored.base))):
             return False
-        return unchanged and not place.unsure and not place.forgotten and place.kind is not PlaceKind.UNDO
+        return (
+            unchanged
+            and not stored.unsure
+            and not stored.forgotten
+            and stored.kind is not StoredFileKind.UNDO
+        )
 
-    def verify(self, place: Place, budget: float = math.inf) -> int:
-        """Inspect a place and, if it is `unsure`, hash about `budget` bytes of it; return how many.
+    def verify(self, stored: StoredFile, budget: float = math.inf) -> int:
+        """Inspect a stored file and, if it is `unsure`, hash about `budget` bytes of it; return how many.
 
         It stops being `unsure` when all chunks are verified. Raises as `inspect`.
         """
-        self.inspect(place)
-        if not place.unsure:
+        self.inspect(stored)
+        if not stored.unsure:
             return 0
-        verified = place.verified or place.unverified().verified
+        verified = stored.verified or stored.unverified().verified
         assert verified is not None
-        buffer, length = memoryview(bytearray(min(place.chunk_size, place.size))), 0
+        buffer, length = memoryview(bytearray(min(stored.chunk_size, stored.size))), 0
         for index in verified.missing():
-            if place.forgotten or place.verified is not verified or length >= max(1, budget):
+            if stored.forgotten or stored.verified is not verified or length >= max(1, budget):
                 return length
-            if place.own is None or index in place.own:
-                view = buffer[: chunk_length(index, place.size, place.chunk_size)]
-                self.read_place(place, index, view)
+            if stored.own is None or index in stored.own:
+                view = buffer[: chunk_length(index, stored.size, stored.chunk_size)]
+                self.read_stored(stored, index, view)
                 length += len(view)
         with self._copies.renaming:
-            self.inspect(place)
-            if place.verified is verified and not place.forgotten:
-                place.unsure = False
-                self._copies.recognise(place)
+            self.inspect(stored)
+            if stored.verified is verified and not stored.forgotten:
+                stored.unsure = False
+                self._copies.recognise(stored)
         return length
 
     @contextlib.contextmanager
-    def touching(self, places: Sequence[Place]) -> Iterator[None]:
-        """Let the caller set the file times of these places without making them `unsure`."""
+    def touching(self, stored_files: Sequence[StoredFile]) -> Iterator[None]:
+        """Let the caller set the times of these files without making them `unsure`."""
         with self._copies.renaming:
-            unchanged = [place for place in places if self.is_unchanged(place)]
+            unchanged = [stored for stored in stored_files if self.is_unchanged(stored)]
             yield
-            for place in unchanged:
+            for stored in unchanged:
                 with contextlib.suppress(OSError):
-                    found, entries = place.inspect()
+                    found, entries = stored.inspect()
                     if (
                         found is not None
-                        and found.size == place.size
-                        and not found.same_file(place.signature)
+                        and found.size == stored.size
+                        and not found.same_file(stored.signature)
                     ):
-                        place.signature, place.entry_signatures = found, entries
-                        for record in list(place.records):
+                        stored.signature, stored.entry_signatures = found, entries
+                        for record in list(stored.records):
                             self._copies.index.call(
-                                partial(tables.put_holding, row=self._copies.row(record, place))
+                                partial(tables.put_holding, row=self._copies.row(record, stored))
                             )

@@ -1,4 +1,4 @@
-"""The in-memory table of places: which versions and contents we hold, and where. It does no I/O.
+"""The in-memory table of stored files: which versions and contents we hold, and where. It does no I/O.
 
 A delta file stores only the chunks that differ from its base. A base stays in the table while a delta needs
 it, even if it is no longer the copy of any version.
@@ -15,7 +15,7 @@ from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.order import position
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 
 _DIGITS: Final = re.compile("[0-9]+")
 _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are remembered
@@ -40,37 +40,37 @@ def _save_order(record: Record) -> tuple[int, int]:
     return position(record)[0], record.stamp
 
 
-class PlaceTable:
-    """The places by content and by version. Thread-safe."""
+class StoredFiles:
+    """The stored files by content and by version. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = RLock()
-        self._contents: dict[bytes, list[Place]] = {}
-        self._versions: dict[ArtifactKey, dict[Record, Place]] = {}
-        self._large: dict[bytes, None] = {}  # the roots for `large_places`; may include dropped ones
-        self._awaited: list[Place] = []  # bases of deltas that are being created
+        self._contents: dict[bytes, list[StoredFile]] = {}
+        self._versions: dict[ArtifactKey, dict[Record, StoredFile]] = {}
+        self._large: dict[bytes, None] = {}  # the roots for `large_files`; may include dropped ones
+        self._awaited: list[StoredFile] = []  # bases of deltas that are being created
         # The latest records of each series: artifacts whose names differ only in digits, such as checkpoints.
         self._series: dict[ArtifactKey, list[Record]] = {}
-        # Places that changed on disk and must be hashed again; some may have been verified or dropped since.
-        self._unsure: dict[Place, None] = {}
-        self._deltas: list[Place] = []  # the few places that are deltas; may include dropped ones
+        # Files that changed on disk and must be hashed again; some may have been verified or dropped since.
+        self._unsure: dict[StoredFile, None] = {}
+        self._deltas: list[StoredFile] = []  # the few files that are deltas; may include dropped ones
         # Delta base for each artifact: (root, time superseded).
         self._previous: dict[ArtifactKey, tuple[bytes, float]] = {}
-        # Whether a version that is not signed yet will use this place. Must take no lock.
-        self.is_prepared: Callable[[Place], bool] = lambda _: False
+        # Whether a version that is not signed yet will use this file. Must take no lock.
+        self.is_prepared: Callable[[StoredFile], bool] = lambda _: False
 
-    def places(self, root: bytes) -> list[Place]:
-        """Return the places that store a root, with users' own files last."""
+    def stored_files(self, root: bytes) -> list[StoredFile]:
+        """Return the files that store a root, with users' own files last."""
         with self._lock:
             return list(self._contents.get(root, ()))
 
-    def version(self, record: Record) -> Place | None:
-        """Return the place of exactly this version."""
+    def version(self, record: Record) -> StoredFile | None:
+        """Return the file of exactly this version."""
         with self._lock:
             return self._versions.get(record.key, {}).get(record)
 
-    def versions(self, key: ArtifactKey) -> list[Place]:
-        """Return the places of all versions of an artifact, the newest first."""
+    def versions(self, key: ArtifactKey) -> list[StoredFile]:
+        """Return the stored files of all versions of an artifact, the newest first."""
         with self._lock:
             known = self._versions.get(key)
             if not known:
@@ -87,17 +87,20 @@ class PlaceTable:
     def keep_as_predecessor(self, record: Record) -> None:
         """Mark a held version as a kept predecessor."""
         with self._lock:
-            if (place := self.version(record)) is not None:
-                place.predecessors.add(record)
+            if (stored := self.version(record)) is not None:
+                stored.predecessors.add(record)
 
     def predecessor_deltas(self) -> list[Record]:
         """Return the kept predecessors that are stored as deltas."""
         with self._lock:
             return [
-                record for place in self._deltas for record in place.records if record in place.predecessors
+                record
+                for stored in self._deltas
+                for record in stored.records
+                if record in stored.predecessors
             ]
 
-    def relatives(self, record: Record) -> list[Place]:
+    def relatives(self, record: Record) -> list[StoredFile]:
         """Return our copies of the latest artifacts in this record's series, the best delta base first.
 
         A series is one author's artifacts whose names differ only in digits, such as numbered checkpoints.
@@ -108,48 +111,48 @@ class PlaceTable:
             ranked = earlier + [one for one in latest if one not in earlier]
             return [self._versions[one.key][one] for one in ranked if one.key != record.key]
 
-    def all_places(self) -> list[Place]:
+    def all_files(self) -> list[StoredFile]:
         with self._lock:
-            return [place for places in self._contents.values() for place in places]
+            return [stored for stored_files in self._contents.values() for stored in stored_files]
 
-    def large_places(self) -> list[Place]:
-        """Return at least the overlays and the places that are not small, without a pass over many others."""
+    def large_files(self) -> list[StoredFile]:
+        """Return at least the overlays and the files that are not small, without a pass over many others."""
         with self._lock:
             self._large = {root: None for root in self._large if root in self._contents}
             roots = self._large if rest_after(len(self._contents)) else self._contents
-            return [place for root in roots for place in self._contents[root]]
+            return [stored for root in roots for stored in self._contents[root]]
 
-    def link(self, record: Record, place: Place) -> None:
-        """Record that this version is stored at `place`."""
+    def link(self, record: Record, stored: StoredFile) -> None:
+        """Record that this version is stored at `stored`."""
         with self._lock:
-            if place.size >= SMALL_BYTES or place.source is not None:
-                self._large[place.root] = None
-            known = self._contents.setdefault(place.root, [])
-            if place not in known:
+            if stored.size >= SMALL_BYTES or stored.source is not None:
+                self._large[stored.root] = None
+            known = self._contents.setdefault(stored.root, [])
+            if stored not in known:
                 # A user's file is hashed at every read, so it is tried last.
-                known.append(place)
-                known.sort(key=lambda candidate: candidate.kind is PlaceKind.USER)
-                self._note_delta(place)
-            if record not in place.records:
-                place.records.append(record)
-            place.is_database = is_database(record)
-            if place.unsure:
-                self._unsure[place] = None
+                known.append(stored)
+                known.sort(key=lambda candidate: candidate.kind is StoredFileKind.USER)
+                self._note_delta(stored)
+            if record not in stored.records:
+                stored.records.append(record)
+            stored.is_database = is_database(record)
+            if stored.unsure:
+                self._unsure[stored] = None
             if (series := _series_of(record)) is not None:
                 latest = dict.fromkeys([*self._series.get(series, ()), record])
                 self._series[series] = sorted(latest, key=_save_order)[-_SERIES_LENGTH:]
             versions = self._versions.setdefault(record.key, {})
             before = versions.get(record)
-            versions[record] = place
-            if before is not None and before is not place:
+            versions[record] = stored
+            if before is not None and before is not stored:
                 self._unlink(record, before)
 
-    def unlink(self, record: Record) -> Place | None:
+    def unlink(self, record: Record) -> StoredFile | None:
         """Remove a version; return its place if nothing else uses it."""
         with self._lock:
             versions = self._versions.get(record.key, {})
-            place = versions.pop(record, None)
-            if place is None:
+            stored = versions.pop(record, None)
+            if stored is None:
                 return None
             if not versions:
                 self._versions.pop(record.key, None)
@@ -157,18 +160,18 @@ class PlaceTable:
                 self._series[series].remove(record)
                 if not self._series[series]:
                     del self._series[series]
-            return place if self._unlink(record, place) else None
+            return stored if self._unlink(record, stored) else None
 
-    def _unlink(self, record: Record, place: Place) -> bool:
-        if record in place.records:
-            place.records.remove(record)
-        if place.records or self._is_base(place.root) or self.is_prepared(place):
+    def _unlink(self, record: Record, stored: StoredFile) -> bool:
+        if record in stored.records:
+            stored.records.remove(record)
+        if stored.records or self._is_base(stored.root) or self.is_prepared(stored):
             return False
-        known = self._contents.get(place.root, [])
-        if place in known:
-            known.remove(place)
+        known = self._contents.get(stored.root, [])
+        if stored in known:
+            known.remove(stored)
         if not known:
-            self._contents.pop(place.root, None)
+            self._contents.pop(stored.root, None)
         return True
 
     def is_base(self, root: bytes) -> bool:
@@ -180,30 +183,30 @@ class PlaceTable:
         kept = (*(base.root for base in self._awaited), *(base for base, _ in self._previous.values()))
         return root in kept or bool(self._deltas_of(root))
 
-    def _deltas_of(self, root: bytes) -> list[Place]:
-        self._deltas = [place for place in self._deltas if place in self._contents.get(place.root, ())]
-        return [place for place in self._deltas if place.base == root]
+    def _deltas_of(self, root: bytes) -> list[StoredFile]:
+        self._deltas = [stored for stored in self._deltas if stored in self._contents.get(stored.root, ())]
+        return [stored for stored in self._deltas if stored.base == root]
 
-    def _note_delta(self, place: Place) -> None:
-        if (place.base is not None or place.source is not None) and place not in self._deltas:
-            self._deltas.append(place)
+    def _note_delta(self, stored: StoredFile) -> None:
+        if (stored.base is not None or stored.source is not None) and stored not in self._deltas:
+            self._deltas.append(stored)
 
     def keys_of(self, root: bytes) -> dict[ArtifactKey, None]:
         """Return the artifacts that have a version with this content."""
         with self._lock:
-            return {record.key: None for place in self._contents.get(root, ()) for record in place.records}
+            return {record.key: None for stored in self._contents.get(root, ()) for record in stored.records}
 
     def other_versions(self, root: bytes) -> list[bytes]:
         """Return the roots of similar contents: other versions of the same artifacts, then `relatives`."""
         with self._lock:
             keys = self.keys_of(root)
-            records = [record for place in self._contents.get(root, ()) for record in place.records]
-            found = [place.root for key in keys for place in self._versions.get(key, {}).values()]
+            records = [record for stored in self._contents.get(root, ()) for record in stored.records]
+            found = [stored.root for key in keys for stored in self._versions.get(key, {}).values()]
             found += [self._previous[key][0] for key in keys if key in self._previous]
-            found += [place.root for record in records[:1] for place in self.relatives(record)]
+            found += [stored.root for record in records[:1] for stored in self.relatives(record)]
         return [other for other in dict.fromkeys(found) if other != root]
 
-    def add_copy(self, record: Record, copy: Place) -> bool:
+    def add_copy(self, record: Record, copy: StoredFile) -> bool:
         """Register another copy of a version; return False if the version is gone."""
         with self._lock:
             known = self._contents.get(copy.root, [])
@@ -212,8 +215,8 @@ class PlaceTable:
                 return True
         return False
 
-    def remove_copy(self, copy: Place) -> bool:
-        """Undo `add_copy`; return False if the copy is gone, has taken over, or is the only place left."""
+    def remove_copy(self, copy: StoredFile) -> bool:
+        """Undo `add_copy`; return False if the copy is gone, has taken over, or is the only file left."""
         with self._lock:
             known = self._contents.get(copy.root, [])
             if copy.records or copy not in known or len(known) == 1:
@@ -226,45 +229,45 @@ class PlaceTable:
         with self._lock:
             return self._previous.get(record.key, (b"",))[0] == record.root
 
-    def restore_base(self, base: Place) -> Place:
-        """Register a delta base found at startup; return the existing place for its path, or else `base`."""
+    def restore_base(self, base: StoredFile) -> StoredFile:
+        """Register a delta base found at startup; return the existing file for its path, or else `base`."""
         with self._lock:
             known = self._contents.setdefault(base.root, [])
-            for place in known:
-                if place.path == base.path:
-                    return place
+            for stored in known:
+                if stored.path == base.path:
+                    return stored
             known.append(base)
             base.is_database = True
             if base.unsure:
                 self._unsure[base] = None
         return base
 
-    def unsure(self) -> list[Place]:
-        """Return the places that await `verify`."""
+    def unsure(self) -> list[StoredFile]:
+        """Return the stored files that await `verify`."""
         with self._lock:
-            self._unsure = {place: None for place in self._unsure if place.unsure and not place.forgotten}
+            self._unsure = {stored: None for stored in self._unsure if stored.unsure and not stored.forgotten}
             return list(self._unsure)
 
-    def take_out(self, place: Place) -> list[tuple[Place, list[Record]]]:
-        """Remove a place and the deltas that need it; return them with their versions."""
+    def take_out(self, stored: StoredFile) -> list[tuple[StoredFile, list[Record]]]:
+        """Remove a stored file and the deltas that need it; return them with their versions."""
         with self._lock:
-            known = self._contents.get(place.root, [])
-            if place not in known:
+            known = self._contents.get(stored.root, [])
+            if stored not in known:
                 return []
-            records = list(place.records)
+            records = list(stored.records)
             for record in records:
                 self.unlink(record)
-            if place in known:
-                known.remove(place)
-            found = [(place, records)]
+            if stored in known:
+                known.remove(stored)
+            found = [(stored, records)]
             if not known:
-                self._contents.pop(place.root, None)
-                for other in self._deltas_of(place.root):
+                self._contents.pop(stored.root, None)
+                for other in self._deltas_of(stored.root):
                     found += self.take_out(other)
             return found
 
-    def replace(self, old: Place, new: Place) -> bool:
-        """Replace a place by one with the same bytes; return False if `old` is gone or needed."""
+    def replace(self, old: StoredFile, new: StoredFile) -> bool:
+        """Replace a stored file by one with the same bytes; return False if `old` is gone or needed."""
         with self._lock:
             known = self._contents.get(old.root, [])
             if old not in known or old in self._awaited:
@@ -281,49 +284,49 @@ class PlaceTable:
                 self._versions[record.key][record] = new
         return True
 
-    def hand_over(self, place: Place) -> Place | None:
+    def hand_over(self, stored: StoredFile) -> StoredFile | None:
         """Move the versions of a user's file to our private copy of it, and return that copy, if any."""
         with self._lock:
-            known = self._contents.get(place.root, [])
-            copy = next((one for one in known if one.kind is PlaceKind.CLONE and not one.records), None)
-            if copy is None or place.kind is not PlaceKind.USER or place not in known:
+            known = self._contents.get(stored.root, [])
+            copy = next((one for one in known if one.kind is StoredFileKind.CLONE and not one.records), None)
+            if copy is None or stored.kind is not StoredFileKind.USER or stored not in known:
                 return None
             # Our copy was never hashed or synced, so it must be verified before use.
-            copy.unsure, copy.predecessors = True, set(place.predecessors)
-            for record in list(place.records):
+            copy.unsure, copy.predecessors = True, set(stored.predecessors)
+            for record in list(stored.records):
                 self.link(record, copy)
             return copy
 
-    def take_idle(self, root: bytes) -> list[Place]:
-        """Remove and return the places of a content that are neither a version's copy nor a needed base."""
+    def take_idle(self, root: bytes) -> list[StoredFile]:
+        """Remove and return the files of a content that are neither a version's copy nor a needed base."""
         with self._lock:
             known = self._contents.get(root, [])
-            idle = [] if self._is_base(root) else [place for place in known if not place.records]
-            idle = [place for place in idle if not self.is_prepared(place)]
-            for place in idle:
-                known.remove(place)
+            idle = [] if self._is_base(root) else [stored for stored in known if not stored.records]
+            idle = [stored for stored in idle if not self.is_prepared(stored)]
+            for stored in idle:
+                known.remove(stored)
             if not known:
                 self._contents.pop(root, None)
         return idle
 
-    def add_unsure(self, place: Place) -> None:
+    def add_unsure(self, stored: StoredFile) -> None:
         with self._lock:
-            self._unsure[place] = None
+            self._unsure[stored] = None
 
-    def deltas_of(self, root: bytes) -> list[Place]:
+    def deltas_of(self, root: bytes) -> list[StoredFile]:
         with self._lock:
             return self._deltas_of(root)
 
-    def hold_base(self, root: bytes) -> Place | None:
+    def hold_base(self, root: bytes) -> StoredFile | None:
         """Return a verified, full snapshot of `root`, if any, and keep it until `release_base`."""
         with self._lock:
-            for place in self._contents.get(root, ()):
-                if place.kind is PlaceKind.SNAPSHOT and not place.unsure:
-                    self._awaited.append(place)
-                    return place
+            for stored in self._contents.get(root, ()):
+                if stored.kind is StoredFileKind.SNAPSHOT and not stored.unsure:
+                    self._awaited.append(stored)
+                    return stored
         return None
 
-    def release_base(self, base: Place) -> None:
+    def release_base(self, base: StoredFile) -> None:
         with self._lock:
             self._awaited.remove(base)
 
@@ -335,11 +338,11 @@ class PlaceTable:
         with self._lock:
             return self._previous.pop(key, (None,))[0]
 
-    def previous_places(self) -> dict[ArtifactKey, list[Place]]:
+    def previous_files(self) -> dict[ArtifactKey, list[StoredFile]]:
         """Return the files that stay only because they are an artifact's previous version."""
         with self._lock:
             return {
-                key: [place for place in self.places(root) if not place.records]
+                key: [stored for stored in self.stored_files(root) if not stored.records]
                 for key, (root, _) in self._previous.items()
                 if not self._deltas_of(root)
             }

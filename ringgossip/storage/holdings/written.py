@@ -35,10 +35,10 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.disk import remove, sync_folder
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings.changed_predecessors import ChangedPredecessors
 from ringgossip.storage.holdings.known_lines import KnownLines
-from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.holdings.table import StoredFiles
 from ringgossip.storage.layout import Layout
 
 _TAIL_BYTES: Final = 4096
@@ -75,7 +75,7 @@ class _Watched(msgspec.Struct):
 class WrittenReplicas:
     """The watched files of one store. Thread-safe. Methods block and raise `OSError`, unless noted."""
 
-    def __init__(self, *, table: PlaceTable, layout: Layout, changed: ChangedPredecessors) -> None:
+    def __init__(self, *, table: StoredFiles, layout: Layout, changed: ChangedPredecessors) -> None:
         self._table = table
         self._changed = changed
         self._layout = layout
@@ -116,23 +116,23 @@ class WrittenReplicas:
 
     # --- finding written files --------------------------------------------------------------------
 
-    def watch_if_written(self, record: Record, place: Place) -> bool:
+    def watch_if_written(self, record: Record, stored: StoredFile) -> bool:
         """Watch a copy that a program has changed, or has open for writing; return whether it is watched."""
-        if not is_received_lines(record, place):
+        if not is_received_lines(record, stored):
             return False
-        is_open = has_writer(place.path)  # before `lstat`, or a writer could finish between the two
+        is_open = has_writer(stored.path)  # before `lstat`, or a writer could finish between the two
         try:
-            found = place.path.lstat()
+            found = stored.path.lstat()
         except (FileNotFoundError, NotADirectoryError):
             return False
         # A replica that was damaged in an earlier run has no signature.
-        is_touched = place.unsure or (place.signature.inode and found.st_mtime_ns != place.signature.mtime)
+        is_touched = stored.unsure or (stored.signature.inode and found.st_mtime_ns != stored.signature.mtime)
         if not stat.S_ISREG(found.st_mode) or not (is_open or is_touched or found.st_size != record.size):
             return False
         link = self._top / f"{record.root.hex()[:16]}-{found.st_ino}.lines"
         with self._lock:
             self._top.mkdir(mode=0o700, exist_ok=True)
-            _link_or_copy(place.path, link)
+            _link_or_copy(stored.path, link)
             if link not in self._files.get(record.key, ()):
                 watched = _Watched(record.key, found.st_ino, record.root, record.size, record.chunk_size)
                 self._files.setdefault(record.key, {})[link] = watched
@@ -142,11 +142,13 @@ class WrittenReplicas:
 
     def check_all(self) -> None:
         """Watch each replica that was written to, at one `stat` each. Never raises."""
-        for place in self._table.all_places():
-            for record in place.records[:1]:
+        for stored in self._table.all_files():
+            for record in stored.records[:1]:
                 with suppress(OSError):
-                    if is_received_lines(record, place) and (place.unsure or not place.is_unmodified(None)):
-                        self.watch_if_written(record, place)
+                    if is_received_lines(record, stored) and (
+                        stored.unsure or not stored.is_unmodified(None)
+                    ):
+                        self.watch_if_written(record, stored)
 
     # --- passing their lines on -------------------------------------------------------------------
 
@@ -171,9 +173,9 @@ class WrittenReplicas:
             return
 
     def _name_heir(self, key: ArtifactKey, heir: Path, inode: int) -> None:
-        for place in self._table.versions(key):  # A program may just have opened a later version.
-            for record in place.records[:1]:
-                self.watch_if_written(record, place)
+        for stored in self._table.versions(key):  # A program may just have opened a later version.
+            for record in stored.records[:1]:
+                self.watch_if_written(record, stored)
         with self._lock:
             for link, watched in self._files[key].items():
                 watched.heir, watched.heir_inode = str(heir), inode
@@ -226,14 +228,14 @@ class WrittenReplicas:
 
         If its author has begun the file again meanwhile, no line is known.
         """
-        for place in self._table.versions(watched.key):
-            if place.own is not None or place.size < watched.size or not _is_intact(place):
+        for stored in self._table.versions(watched.key):
+            if stored.own is not None or stored.size < watched.size or not _is_intact(stored):
                 continue
             known = KnownLines()
-            with suppress(FileNotFoundError), place.path.open("rb") as version:
+            with suppress(FileNotFoundError), stored.path.open("rb") as version:
                 if _begins_with_version(version, watched):
                     known.read(version, watched.size)
-                if _is_intact(place):  # The program may have rewritten this file too.
+                if _is_intact(stored):  # The program may have rewritten this file too.
                     return known
         return None
 
@@ -255,9 +257,9 @@ class WrittenReplicas:
 
     def _is_replica(self, watched: _Watched) -> bool:
         """Return whether the file still has a name in `replicas/`, through which it can be opened."""
-        if any(place.signature.inode == watched.inode for place in self._table.versions(watched.key)):
+        if any(stored.signature.inode == watched.inode for stored in self._table.versions(watched.key)):
             return True
-        predecessors = (place.path for place in self._changed.of(watched.key).values())
+        predecessors = (stored.path for stored in self._changed.of(watched.key).values())
         for path in (self._layout.replica_path(*watched.key), *predecessors):
             with suppress(FileNotFoundError, NotADirectoryError):
                 if path.lstat().st_ino == watched.inode:
@@ -298,14 +300,14 @@ class WrittenReplicas:
                 del self._files[watched.key]
 
 
-def is_received_lines(record: Record, place: Place) -> bool:
+def is_received_lines(record: Record, stored: StoredFile) -> bool:
     """Return whether a copy is JSON Lines to which a delivered symlink may have led."""
-    return place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and record.is_jsonl
+    return stored.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT) and record.is_jsonl
 
 
-def _is_intact(place: Place) -> bool:
+def _is_intact(stored: StoredFile) -> bool:
     with suppress(OSError):
-        return not place.unsure and place.is_unmodified(None)
+        return not stored.unsure and stored.is_unmodified(None)
     return False
 
 

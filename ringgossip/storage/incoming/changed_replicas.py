@@ -42,7 +42,7 @@ class Kept(NamedTuple):
     """The version that a kept file was."""
 
     sequence: int
-    deleted_games: int  # see `Life.deleted_games`
+    deleted_games: int  # see `VersionAttributes.deleted_games`
 
 
 class Verdict(Enum):
@@ -60,14 +60,14 @@ def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_roo
         return Verdict.COVERED
     if not has_room:
         return Verdict.NO_ROOM
-    deleted = max((successor.life.deleted_games - file.deleted_games for file in kept), default=0)
+    deleted = max((successor.attrs.deleted_games - file.deleted_games for file in kept), default=0)
     turns = deleted * deleted_share(changed, successor) / deleted_between(changed, successor)
     return Verdict.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else Verdict.TOO_MANY
 
 
 def _kept_name(stem: str, changed: Record) -> str:
     """Return a file name that `_NAME` matches."""
-    return f"{stem}@{changed.sequence}.{changed.life.deleted_games}.changed"
+    return f"{stem}@{changed.sequence}.{changed.attrs.deleted_games}.changed"
 
 
 def _file_id(record: Record) -> str:
@@ -96,8 +96,8 @@ class ChangedReplicas:
         name = _WITH_ROOT.fullmatch(path.name)
         return name is not None and any(
             held.root.hex().startswith(name[1])
-            for place in self._holdings.table.all_places()
-            for held in list(place.records)
+            for stored in self._holdings.table.all_files()
+            for held in list(stored.records)
         )
 
     def last_copies(self) -> list[Path]:
@@ -110,8 +110,8 @@ class ChangedReplicas:
         name = _LAST_COPY.fullmatch(path.name)
         return name is not None and not any(
             held.sequence >= int(name[2]) and _file_id(held) == name[1]
-            for place in self._holdings.table.all_places()
-            for held in list(place.records)
+            for stored in self._holdings.table.all_files()
+            for held in list(stored.records)
         )
 
     def mark_for_reporting(self, moved: Path, changed: Record, replacement: Record) -> None:
@@ -156,8 +156,8 @@ class ChangedReplicas:
         names = (_NAME.fullmatch(path.name) for path in self.paths())
         files = [Kept(int(name[2]), int(name[3])) for name in names if name and name[1] == stem]
         return files + [
-            Kept(held.sequence, held.life.deleted_games)
-            for place in self._holdings.table.versions(changed.key)
-            for held in list(place.predecessors)
+            Kept(held.sequence, held.attrs.deleted_games)
+            for stored in self._holdings.table.versions(changed.key)
+            for held in list(stored.predecessors)
             if held.key == changed.key and descent(held, changed).is_same_file
         ]

@@ -12,54 +12,54 @@ from pathlib import PurePosixPath
 from ringgossip._base.log import log
 from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import remove, sync_folder
-from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.files.sqlite_files import remove_journals
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 
 
 def make_way(holdings: Holdings, record: Record) -> None:
     """Move the replicas that block this version's path to `Layout.displaced_path`. Raises `OSError`."""
-    for place in _above_or_below(holdings, record):
-        held = _newest_version(place)
-        if held is None or place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT):
+    for stored in _above_or_below(holdings, record):
+        held = _newest_version(stored)
+        if held is None or stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT):
             continue
         # Stamps order only the versions of one name. Both times are from the same author's clock.
-        if held.life.published_at < record.life.published_at:
-            _move(holdings, held, place)
+        if held.attrs.published_at < record.attrs.published_at:
+            _move(holdings, held, stored)
     numbered = f"{holdings.layout.replica_path(*record.key).name}@{record.sequence}"
-    for place in holdings.table.versions(record.key):
-        if place.kind is PlaceKind.KEPT and place.path.name == numbered and place.root != record.root:
-            _move(holdings, _newest_version(place) or record, place)
+    for stored in holdings.table.versions(record.key):
+        if stored.kind is StoredFileKind.KEPT and stored.path.name == numbered and stored.root != record.root:
+            _move(holdings, _newest_version(stored) or record, stored)
 
 
-def _above_or_below(holdings: Holdings, record: Record) -> list[Place]:
+def _above_or_below(holdings: Holdings, record: Record) -> list[StoredFile]:
     """Return the copies of the author's other names that conflict with this one."""
     name = record.name.removesuffix("/")
     stems = (name, *map(str, PurePosixPath(name).parents[:-1]))
-    places = []
+    stored_files = []
     for rival in {stem + end for stem in stems for end in ("", "/")} - {record.name}:
-        places += holdings.table.versions(record.key._replace(name=rival))
+        stored_files += holdings.table.versions(record.key._replace(name=rival))
     path = holdings.layout.replica_path(*record.key)
     if path.is_dir() and not path.is_symlink():
-        places += [place for place in holdings.table.all_places() if path in place.path.parents]
-    return places
+        stored_files += [stored for stored in holdings.table.all_files() if path in stored.path.parents]
+    return stored_files
 
 
-def _newest_version(place: Place) -> Record | None:
-    return max(place.records, key=lambda held: held.sequence, default=None)
+def _newest_version(stored: StoredFile) -> Record | None:
+    return max(stored.records, key=lambda held: held.sequence, default=None)
 
 
-def _move(holdings: Holdings, record: Record, place: Place) -> None:
+def _move(holdings: Holdings, record: Record, stored: StoredFile) -> None:
     layout = holdings.layout
-    before, after = place.path, layout.displaced_path(record)
+    before, after = stored.path, layout.displaced_path(record)
     with holdings.renaming, contextlib.suppress(FileNotFoundError):
         if before != after:
             remove_journals(holdings.copies.journals(record, before))
             before.rename(after)
-            place.path, place.kind = after, PlaceKind.KEPT
-            holdings.files.reopen(place)
+            stored.path, stored.kind = after, StoredFileKind.KEPT
+            holdings.files.reopen(stored)
             sync_folder(after.parent)
-            holdings.copies.recognise(place)
+            holdings.copies.recognise(stored)
             log.info("%s is now %s: a newer artifact needs its path", before, after)
     holdings.links.forget_if_gone(record.key)
     if record.is_folder and (link := layout.replica_path(*record.key)).is_symlink() and not link.exists():

@@ -43,7 +43,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.folders import set_mtimes
 from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.files.openers import why_readers_are_unknown
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.displacing import make_way
@@ -115,7 +115,7 @@ class Finishing:
         partial = self._receiving.complete(record)
         replica_stays = arrival.keep_predecessor or arrival.as_predecessor or self._follows_history(record)
         met_reader = False
-        if partial.lender is not None and partial.lender.replica is not None:
+        if partial.donor is not None and partial.donor.replica is not None:
             partial.verify()
             try:
                 return self._update(partial, NEEDED if replica_stays else arrival.keep_file)
@@ -137,8 +137,8 @@ class Finishing:
 
     def _follows_history(self, record: Record) -> bool:
         """Return whether the replica is the last state of a log that a mirror had ended before this one."""
-        before = self._holdings.table.before(record) if record.life.since else None
-        return before is not None and 0 < record.life.history_from <= before.sequence <= record.life.since
+        before = self._holdings.table.before(record) if record.attrs.since else None
+        return before is not None and 0 < record.attrs.history_from <= before.sequence <= record.attrs.since
 
     # --- a new content ----------------------------------------------------------------------------
 
@@ -164,21 +164,21 @@ class Finishing:
             self._keep_visible(record)
         self._holdings.reader.keep_header(record, partial.path)
         with _renaming(record):
-            place, previous = yield from self._names.make_visible(record, partial, folders, is_late)
-        place.patched = partial.patched
+            stored, previous = yield from self._names.make_visible(record, partial, folders, is_late)
+        stored.patched = partial.patched
         if is_late:
-            place.predecessors.add(record)
-        yield from self._commit(record, place, previous)
+            stored.predecessors.add(record)
+        yield from self._commit(record, stored, previous)
         for other in [] if previous is None else list(previous.records):
             if other.sequence == record.sequence:
                 # The origin signed two contents for one sequence; all peers pick the same one.
                 self._holdings.copies.drop(other)
-        return self._finish(record, partial, place)
+        return self._finish(record, partial, stored)
 
     def _is_overtaken(self, record: Record) -> bool:
         """Return whether a later epoch has become visible since the core's decision."""
-        places = self._holdings.table.versions(record.key)
-        return any(is_overtaken(record, held) for place in places for held in place.records)
+        stored_files = self._holdings.table.versions(record.key)
+        return any(is_overtaken(record, held) for stored in stored_files for held in stored.records)
 
     def _update(self, partial: Partial, obstacle: str) -> Path:
         """Apply a redo file to its replica. Raises `NotInPlace`."""
@@ -190,12 +190,12 @@ class Finishing:
         self._check(record, partial)
         self._holdings.reader.put_header(record, _header_of(partial))
         self._index.ask(lambda database: self._holdings.manifests.ensure(database, record.root))
-        place = self._receiving.updates.update(partial)
+        stored = self._receiving.updates.update(partial)
         with contextlib.suppress(OSError):
             remove(partial.path)
         self._spares.hold(record)  # A peer may have finished downloading one during this update.
         self._spares.wanted[record.key] = before
-        return self._finish(record, partial, place)
+        return self._finish(record, partial, stored)
 
     def _check(self, record: Record, partial: Partial) -> None:
         """Validate a download for its kind, and wait until the index has its row."""
@@ -224,13 +224,17 @@ class Finishing:
     def _keep_visible(self, record: Record) -> None:
         """Index the visible version as a predecessor before it is replaced, so that a crash keeps it."""
         before = self._holdings.table.before(record)
-        place = None if before is None else self._holdings.table.version(before)
-        if before is not None and place is not None and place.kind not in (PlaceKind.USER, PlaceKind.CLONE):
+        stored = None if before is None else self._holdings.table.version(before)
+        if (
+            before is not None
+            and stored is not None
+            and stored.kind not in (StoredFileKind.USER, StoredFileKind.CLONE)
+        ):
             self._index.ask(lambda database: tables.pin_holding(database, before))
             self._holdings.table.keep_as_predecessor(before)
 
-    def _commit(self, record: Record, place: Place, before: Place | None) -> Steps[None]:
-        rows = [self._holdings.copies.row(record, place)]
+    def _commit(self, record: Record, stored: StoredFile, before: StoredFile | None) -> Steps[None]:
+        rows = [self._holdings.copies.row(record, stored)]
         if before is not None:
             rows += [self._holdings.copies.row(held, before) for held in before.records]
 
@@ -242,73 +246,75 @@ class Finishing:
         committed = self._index.call(work)
         yield
         committed.result()
-        self._holdings.table.link(record, place)
+        self._holdings.table.link(record, stored)
 
-    def _finish(self, record: Record, partial: Partial, place: Place) -> Path:
+    def _finish(self, record: Record, partial: Partial, stored: StoredFile) -> Path:
         self._receiving.release(partial)
         self._spares.forget_older(record, keep_held=True)
-        self._became_visible(record, place)
+        self._became_visible(record, stored)
         self._receiving.note_hashed(record)
-        return place.path
+        return stored.path
 
-    def _became_visible(self, record: Record, place: Place) -> None:
-        if place.kind is PlaceKind.REPLICA:
-            if place.listing is not None:
-                point_symlink(self._layout, record, place)
+    def _became_visible(self, record: Record, stored: StoredFile) -> None:
+        if stored.kind is StoredFileKind.REPLICA:
+            if stored.listing is not None:
+                point_symlink(self._layout, record, stored)
             self._holdings.damage.repaired(record)
 
     # --- a content that we hold already -----------------------------------------------------------
 
-    def _same_content(self, record: Record) -> Place | None:
-        """Return the place of another version with the same content, in which case only the record is new."""
-        for place in self._holdings.table.versions(record.key):
-            if place.root == record.root and place.own is None and place.kind is not PlaceKind.PREFIX:
+    def _same_content(self, record: Record) -> StoredFile | None:
+        """Return the file of another version with the same content, in which case only the record is new."""
+        for stored in self._holdings.table.versions(record.key):
+            if stored.root == record.root and stored.own is None and stored.kind is not StoredFileKind.PREFIX:
                 with contextlib.suppress(ChunkChanged):
-                    self._holdings.reader.verify(place)
-                    return place
+                    self._holdings.reader.verify(stored)
+                    return stored
         return None
 
-    def _add_predecessor(self, record: Record, place: Place) -> Path:
+    def _add_predecessor(self, record: Record, stored: StoredFile) -> Path:
         """Hold a kept predecessor in the file of another version that has the same content."""
-        row = replace(self._holdings.copies.row(record, place), is_predecessor=True)
+        row = replace(self._holdings.copies.row(record, stored), is_predecessor=True)
         self._index.ask(lambda database: tables.put_holding(database, row))
-        place.predecessors.add(record)
-        self._holdings.table.link(record, place)
+        stored.predecessors.add(record)
+        self._holdings.table.link(record, stored)
         self._receiving.abandon(record.root, keep=False)
-        return place.path
+        return stored.path
 
-    def _rename_version(self, record: Record, place: Place, keep_predecessor: bool) -> Path:
+    def _rename_version(self, record: Record, stored: StoredFile, keep_predecessor: bool) -> Path:
         """Make the file of another version the copy of this one."""
         if keep_predecessor:
             self._keep_visible(record)
         previous = None
-        if place.kind is PlaceKind.KEPT and is_newest(self._holdings, record):
+        if stored.kind is StoredFileKind.KEPT and is_newest(self._holdings, record):
             with _renaming(record):
-                previous = self._names.make_visible_again(record, place)
-        if place.kind is PlaceKind.REPLICA and record.life.modified_ns:
+                previous = self._names.make_visible_again(record, stored)
+        if stored.kind is StoredFileKind.REPLICA and record.attrs.modified_ns:
             with self._holdings.reader.touching(self._holdings.table.versions(record.key)):
-                if place.listing is None:
-                    set_mtime(place.path, record.life.modified_ns)
-                    if place.is_database and not why_readers_are_unknown(self._layout.data):
-                        expose_next_write(place.path)
+                if stored.listing is None:
+                    set_mtime(stored.path, record.attrs.modified_ns)
+                    if stored.is_database and not why_readers_are_unknown(self._layout.data):
+                        expose_next_write(stored.path)
                 else:
-                    set_mtimes(place.path, place.listing, record.life.modified_ns)
-        self._commit_renamed(record, place, previous)
-        self._became_visible(record, place)
+                    set_mtimes(stored.path, stored.listing, record.attrs.modified_ns)
+        self._commit_renamed(record, stored, previous)
+        self._became_visible(record, stored)
         self._receiving.abandon(record.root, keep=False)
-        return place.path
+        return stored.path
 
-    def _commit_renamed(self, record: Record, place: Place, previous: Place | None) -> None:
+    def _commit_renamed(self, record: Record, stored: StoredFile, previous: StoredFile | None) -> None:
         copies = self._holdings.copies
-        rows = [copies.row(record, place)]
+        rows = [copies.row(record, stored)]
         if previous is not None:
             rows += [copies.row(held, previous) for held in previous.records]
         replaced = []
-        for held in list(place.records):
-            if held.key != record.key or held.sequence >= record.sequence or held in place.predecessors:
+        for held in list(stored.records):
+            if held.key != record.key or held.sequence >= record.sequence or held in stored.predecessors:
                 continue
-            if record.life.versions > 1:  # It stays as history and shares this file, until the core drops it.
-                rows.append(copies.row(held, place))
+            if (
+                record.attrs.versions > 1
+            ):  # It stays as history and shares this file, until the core drops it.
+                rows.append(copies.row(held, stored))
             else:
                 replaced.append(held)
 
@@ -318,7 +324,7 @@ class Finishing:
                 tables.drop_holding(database, held)
 
         self._index.ask(work)
-        self._holdings.table.link(record, place)
+        self._holdings.table.link(record, stored)
         for held in replaced:
             self._holdings.table.unlink(held)
 

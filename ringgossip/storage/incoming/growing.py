@@ -29,9 +29,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Content, epoch_of
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.incoming.partial import Lender, Partial
+from ringgossip.storage.incoming.partial import ChunkDonor, Partial
 from ringgossip.storage.incoming.spares import same_chunks
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
@@ -45,17 +45,17 @@ def _grows(record: Record) -> bool:
     return KINDS[record.kind].appends
 
 
-def _extendable(holdings: Holdings, record: Record) -> Place | None:
+def _extendable(holdings: Holdings, record: Record) -> StoredFile | None:
     """Return the replica that `record` may extend, provided that it begins with the same bytes."""
     before = holdings.table.before(record) if _grows(record) else None
-    if before is None or record.life.versions > 1:
+    if before is None or record.attrs.versions > 1:
         return None
-    place, *older = holdings.table.versions(record.key)
-    if place.kind is not PlaceKind.REPLICA or place.predecessors or record.size <= place.size:
+    stored, *older = holdings.table.versions(record.key)
+    if stored.kind is not StoredFileKind.REPLICA or stored.predecessors or record.size <= stored.size:
         return None
-    if not _is_same_log(before, record) and not _is_cheaper(place, record):
+    if not _is_same_log(before, record) and not _is_cheaper(stored, record):
         return None
-    return place if holdings.reader.is_unchanged(place) and not _has_users_link(place, older) else None
+    return stored if holdings.reader.is_unchanged(stored) and not _has_users_link(stored, older) else None
 
 
 def _is_same_log(before: Record, record: Record) -> bool:
@@ -63,21 +63,21 @@ def _is_same_log(before: Record, record: Record) -> bool:
     return bool(epoch_of(record)) and epoch_of(before) == epoch_of(record)
 
 
-def _is_cheaper(place: Place, record: Record) -> bool:
+def _is_cheaper(stored: StoredFile, record: Record) -> bool:
     # Appended bytes are written twice, so a file that more than doubles is cheaper to copy.
-    return record.chunk_size == place.chunk_size <= place.size and record.size <= 2 * place.size
+    return record.chunk_size == stored.chunk_size <= stored.size and record.size <= 2 * stored.size
 
 
-def _has_users_link(place: Place, older: list[Place]) -> bool:
-    prefixes = [other for other in older if other.kind is PlaceKind.PREFIX]
-    ours = sum(prefix.signature.inode == place.signature.inode for prefix in prefixes)
+def _has_users_link(stored: StoredFile, older: list[StoredFile]) -> bool:
+    prefixes = [other for other in older if other.kind is StoredFileKind.PREFIX]
+    ours = sum(prefix.signature.inode == stored.signature.inode for prefix in prefixes)
     try:
-        return place.path.lstat().st_nlink != 1 + ours
+        return stored.path.lstat().st_nlink != 1 + ours
     except OSError:
         return True
 
 
-def _continues(chunks: Chunks, old: Place) -> bool:
+def _continues(chunks: Chunks, old: StoredFile) -> bool:
     if old.chunk_size == chunks.manifest.chunk_size:
         return chunks.begin_with(Content(old.root.hex(), old.size, old.chunk_size))
     try:  # The log has outgrown its chunk size, so the hashes cannot be compared.
@@ -87,23 +87,23 @@ def _continues(chunks: Chunks, old: Place) -> bool:
         return False
 
 
-def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Lender | None:
+def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> ChunkDonor | None:
     """Open the replica whose whole chunks a download can borrow, if there is one."""
-    place = _extendable(holdings, record)
-    theirs = None if place is None else holdings.manifests.get(place.root)
-    if place is None or theirs is None or place.chunk_size != record.chunk_size:
+    stored = _extendable(holdings, record)
+    theirs = None if stored is None else holdings.manifests.get(stored.root)
+    if stored is None or theirs is None or stored.chunk_size != record.chunk_size:
         return None
-    count = place.size // place.chunk_size
+    count = stored.size // stored.chunk_size
     if not count or full_set(count) & ~same_chunks(manifest, theirs).as_int():
         return None
     try:
-        return Lender(place.open(), full_set(count))
+        return ChunkDonor(stored.open(), full_set(count))
     except OSError:
         return None
 
 
-def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -> Place | None:
-    """Append a complete download to the replica; return the new place, or None if it must be replaced.
+def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -> StoredFile | None:
+    """Append a complete download to the replica; return the new file, or None if it must be replaced.
 
     Raises `StoreError`, and the replica is then the old version.
     """
@@ -134,21 +134,23 @@ def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -
                 if old.unsure or not Signature.of(os.fstat(fd)).same_file(old.signature):
                     return None
                 os.link(path, link, follow_symlinks=False)
-                old.path, old.kind = link, PlaceKind.PREFIX
+                old.path, old.kind = link, StoredFileKind.PREFIX
         except OSError as problem:
             log.info("%s is copied: %s", path, store_error(problem, "it cannot be extended in place"))
             return None
         try:
             append(fd, chunks, old.size)
-            set_mtime(fd, record.life.modified_ns)
+            set_mtime(fd, record.attrs.modified_ns)
             sync_file(fd)
-            new = Place(PlaceKind.REPLICA, path, Signature.of(os.fstat(fd)), record.root, record.chunk_size)
+            new = StoredFile(
+                StoredFileKind.REPLICA, path, Signature.of(os.fstat(fd)), record.root, record.chunk_size
+            )
             if new.size != record.size:
                 raise StoreError(f"{path} was changed by another program")
             _commit(holdings, record, old, new)
         except (OSError, StoreError) as problem:
             with holdings.renaming, contextlib.suppress(OSError):
-                old.path, old.kind = path, PlaceKind.REPLICA
+                old.path, old.kind = path, StoredFileKind.REPLICA
                 remove(path if old.forgotten else link)
                 _cut_back(fd, old.signature)
             if isinstance(problem, OSError):
@@ -157,7 +159,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -
     return new
 
 
-def _commit(holdings: Holdings, record: Record, old: Place, new: Place) -> None:
+def _commit(holdings: Holdings, record: Record, old: StoredFile, new: StoredFile) -> None:
     """Record the new version. The old one stays readable until it is dropped, or the process ends."""
     # What an earlier process wrote is still hashed before it is sent, unless `_continues` has just done so.
     if old.verified is not None and old.chunk_size == new.chunk_size:
@@ -187,7 +189,7 @@ def undo_appends(holdings: Holdings) -> None:
     intents = {(row.record.key, row.inode): row.record for row in holdings.index.ask(tables.partials)}
     for row in holdings.index.ask(lambda database: list(tables.holdings(database))) if intents else ():
         longer = intents.get((row.record.key, row.signature.inode))
-        if longer is None or row.place != PlaceKind.REPLICA or not _grows(longer):
+        if longer is None or row.stored_as != StoredFileKind.REPLICA or not _grows(longer):
             continue
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # It then counts as damaged.
             stack.callback(os.close, fd := os.open(holdings.layout.found(row.path), _APPEND))

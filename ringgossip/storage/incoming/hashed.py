@@ -18,7 +18,7 @@ from ringgossip._base.signature import FINE_TICK
 from ringgossip.content.chunks import chunk_count
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.spares import SPARE_FROM, Spares
 from ringgossip.storage.index import tables
@@ -27,8 +27,8 @@ from ringgossip.storage.index import tables
 def save_hashed(holdings: Holdings, spares: Spares) -> None:
     """Record the verified chunks. On an error, they are hashed again."""
     files = [
-        (place.root, place.path, place.signature._replace(ctime=place.own_ctime), place.hashed)
-        for place in _large_replicas(holdings)
+        (stored.root, stored.path, stored.signature._replace(ctime=stored.own_ctime), stored.hashed)
+        for stored in _large_replicas(holdings)
     ]
     files += [
         (idle.row.record.root, holdings.layout.part(idle.row.record.root), idle.signature, idle.hashed)
@@ -49,12 +49,12 @@ def save_hashed(holdings: Holdings, spares: Spares) -> None:
 
 def restore_hashed(holdings: Holdings, spares: Spares) -> None:
     """Mark the recorded chunks of unchanged files as verified; call this after `recovery.restore`."""
-    stored = holdings.index.ask(tables.hashed)
-    hashed = {file: full_set(-chunks) if chunks < 0 else chunks for file, chunks in stored.items()}
-    for place in _large_replicas(holdings):
-        place.own_ctime = place.signature.ctime
-        if chunks := hashed.get((place.root, place.signature)):
-            place.verified = BitSet.of(chunk_count(place.size, place.chunk_size), chunks)
+    rows = holdings.index.ask(tables.hashed)
+    hashed = {file: full_set(-chunks) if chunks < 0 else chunks for file, chunks in rows.items()}
+    for stored in _large_replicas(holdings):
+        stored.own_ctime = stored.signature.ctime
+        if chunks := hashed.get((stored.root, stored.signature)):
+            stored.verified = BitSet.of(chunk_count(stored.size, stored.chunk_size), chunks)
     for idle in spares.idle():
         if idle.signature is not None and (chunks := hashed.get((idle.row.record.root, idle.signature))):
             spares.put(idle.row, chunks & int.from_bytes(idle.row.have, "little"), idle.signature)
@@ -65,12 +65,13 @@ def _shortest(chunks: int) -> int:
     return chunks if chunks & (chunks + 1) else -chunks.bit_length()
 
 
-def _large_replicas(holdings: Holdings) -> list[Place]:
+def _large_replicas(holdings: Holdings) -> list[StoredFile]:
     return [
-        place
-        for place in holdings.table.large_places()
-        if place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and place.size >= threshold(SPARE_FROM)
-        if place.listing is None and not place.unsure
+        stored
+        for stored in holdings.table.large_files()
+        if stored.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+        and stored.size >= threshold(SPARE_FROM)
+        if stored.listing is None and not stored.unsure
     ]
 
 

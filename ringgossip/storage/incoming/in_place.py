@@ -49,7 +49,6 @@ from ringgossip.storage.files.disk import (
     write_changed,
 )
 from ringgossip.storage.files.openers import has_leases, may_become_private, write_lease
-from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.files.private_folders import ADVICE
 from ringgossip.storage.files.sqlite_files import (
     HEADER_BYTES,
@@ -58,9 +57,10 @@ from ringgossip.storage.files.sqlite_files import (
     remove_journals,
     set_wal_mode,
 )
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.incoming.partial import Lender, Partial
+from ringgossip.storage.incoming.partial import ChunkDonor, Partial
 from ringgossip.storage.incoming.spares import same_chunks
 from ringgossip.storage.index import tables
 
@@ -87,14 +87,19 @@ class InPlace:
         self._is_private = is_private
         self.kept_open: set[ArtifactKey] = set()  # A reader has prevented their last update.
 
-    def replica(self, record: Record) -> Place:
+    def replica(self, record: Record) -> StoredFile:
         """Return the replica that this version may overwrite. Raises `NotInPlace`."""
         table = self._holdings.table
         before = table.before(record)
-        place = None if before is None else table.version(before)
+        stored = None if before is None else table.version(before)
         if not self._is_private:
             raise NotInPlace("other machines read it on shared storage; free some space")
-        if before is None or place is None or place.kind is not PlaceKind.REPLICA or place.predecessors:
+        if (
+            before is None
+            or stored is None
+            or stored.kind is not StoredFileKind.REPLICA
+            or stored.predecessors
+        ):
             raise NotInPlace(NEEDED)
         if descent(before, record) is Descent.FEWER_GAMES:
             raise NotInPlace(
@@ -102,34 +107,36 @@ class InPlace:
                 f"make room for a second copy ({bytes_text(record.size)}), "
                 "or new games wait until the author has as many as before, and the deleted ones are dropped"
             )
-        if descent(before, record).may_lack_data or place.chunk_size != record.chunk_size:
+        if descent(before, record).may_lack_data or stored.chunk_size != record.chunk_size:
             raise NotInPlace("the new version does not continue it; free some space")
-        if record.life.versions > 1 or table.deltas_of(place.root):
+        if record.attrs.versions > 1 or table.deltas_of(stored.root):
             raise NotInPlace(NEEDED)
         with contextlib.suppress(OSError):  # Opening it reports the error.
-            if place.path.lstat().st_nlink != 1 + len(self._holdings.links.names_of(record.key, place.path)):
+            if stored.path.lstat().st_nlink != 1 + len(
+                self._holdings.links.names_of(record.key, stored.path)
+            ):
                 raise NotInPlace("it has a hard link; remove that link, or free some space")
-        return place
+        return stored
 
-    def borrow(self, record: Record, manifest: Manifest, reserve: Callable[[int], None]) -> Lender:
+    def borrow(self, record: Record, manifest: Manifest, reserve: Callable[[int], None]) -> ChunkDonor:
         """Open the replica, and `reserve` the bytes for the update. Raises `NotInPlace` and `NoRoom`."""
-        place = self.replica(record)
-        theirs = self._holdings.manifests.get(place.root)
+        stored = self.replica(record)
+        theirs = self._holdings.manifests.get(stored.root)
         same = 0 if theirs is None else _unchanged(manifest, theirs)
-        changed = max(record.size, place.size) - same.bit_count() * record.chunk_size
+        changed = max(record.size, stored.size) - same.bit_count() * record.chunk_size
         if 2 * changed > record.size:
             raise NotInPlace("most of it has changed; free some space")
         # Each changed chunk is in the redo file, and either in the undo file or added to the replica.
         reserve(2 * changed)
         try:
-            fd = os.open(place.path, _FLAGS)
+            fd = os.open(stored.path, _FLAGS)
         except OSError as problem:
             raise NotInPlace(str(store_error(problem, "it cannot be written"))) from None
         if not self._sees_all_readers(record, fd):
             os.close(fd)
-            advice = f"; {ADVICE}" if may_become_private(place.path.parent) else ""
+            advice = f"; {ADVICE}" if may_become_private(stored.path.parent) else ""
             raise NotInPlace(_READERS_UNKNOWN + advice)
-        return Lender(Handle(fd), same, place)
+        return ChunkDonor(Handle(fd), same, stored)
 
     def _sees_all_readers(self, record: Record, fd: int) -> bool:
         if has_leases(fd):
@@ -140,13 +147,13 @@ class InPlace:
             return is_probed and record.key in self._holdings.undisclosed
         return False
 
-    def update(self, partial: Partial) -> Place:
+    def update(self, partial: Partial) -> StoredFile:
         """Apply a complete, synced download to its replica. Raises `NotInPlace` or another `StoreError`."""
-        assert partial.lender is not None and partial.lender.replica is not None
-        record, holdings, old = partial.record, self._holdings, partial.lender.replica
+        assert partial.donor is not None and partial.donor.replica is not None
+        record, holdings, old = partial.record, self._holdings, partial.donor.replica
         suffix = DENSE_SUFFIX if holdings.stores_densely else ""
         path = holdings.layout.partial / f"{token_hex(8)}.undo{suffix}"
-        with partial.lender.file as fd, contextlib.ExitStack() as stack:
+        with partial.donor.file as fd, contextlib.ExitStack() as stack:
             assert isinstance(fd, int)
             try:
                 with self._leased(record, old, fd):  # Fail before the work below.
@@ -161,7 +168,7 @@ class InPlace:
                     holdings.table.link(record, new)
                     if holdings.copies.replace(old, undo):
                         stack.pop_all()
-                    old.kind = PlaceKind.UNDO  # for the threads that are waiting to inspect it
+                    old.kind = StoredFileKind.UNDO  # for the threads that are waiting to inspect it
             except OSError as problem:
                 raise store_error(problem, f"{old.path} cannot be updated") from None
         return new
@@ -174,18 +181,18 @@ class InPlace:
 
     def _has_reader(self, record: Record) -> bool:
         with contextlib.suppress(NotInPlace, OSError):  # The retry reports it.
-            place = self.replica(record)
-            close_ours = bound(self._holdings.files.reopen, place)
+            stored = self.replica(record)
+            close_ours = bound(self._holdings.files.reopen, stored)
             with (
-                place.rewriting,
-                place.path.open("rb", buffering=0) as file,
+                stored.rewriting,
+                stored.path.open("rb", buffering=0) as file,
                 write_lease(file.fileno(), 0.0, close_ours) as is_alone,
             ):
                 return is_alone is False
         return False
 
     @contextlib.contextmanager
-    def _leased(self, record: Record, old: Place, fd: int) -> Iterator[None]:
+    def _leased(self, record: Record, old: StoredFile, fd: int) -> Iterator[None]:
         """Keep our own threads and all other processes from opening the replica."""
         with old.rewriting, write_lease(fd, _READER_SECONDS, bound(self._holdings.files.reopen, old)) as got:
             # The path may have been handed out during the download.
@@ -199,23 +206,23 @@ class InPlace:
                 raise NotInPlace(NEEDED)
             yield
 
-    def _verify(self, old: Place, chunks: int) -> None:
+    def _verify(self, old: StoredFile, chunks: int) -> None:
         """Hash those of the borrowed chunks that may have changed since they were last hashed."""
         if not old.has_own_ctime():
             old.unverified().note_own_ctime()
         self._holdings.reader.verify(old)
         buffer = memoryview(bytearray(old.chunk_size))
         for index in bits_of(without(chunks, old.hashed)):
-            self._holdings.reader.read_place(old, index, buffer[: old.size - index * old.chunk_size])
+            self._holdings.reader.read_stored(old, index, buffer[: old.size - index * old.chunk_size])
 
-    def _save_old_chunks(self, partial: Partial, old: Place, fd: int, path: Path) -> Place:
+    def _save_old_chunks(self, partial: Partial, old: StoredFile, fd: int, path: Path) -> StoredFile:
         """Add the chunks that will change to a new undo file, and to those of versions still in use."""
         self._holdings.copies.forget_previous(partial.record.key)
-        undo = Place(PlaceKind.UNDO, path, old.signature, old.root, old.chunk_size)
+        undo = StoredFile(StoredFileKind.UNDO, path, old.signature, old.root, old.chunk_size)
         undo.own = BitSet(chunk_count(old.size, old.chunk_size))
         path.touch()
         for one in (undo, *self._holdings.table.versions(partial.record.key)):
-            if one.kind is PlaceKind.UNDO and one.own is not None:
+            if one.kind is StoredFileKind.UNDO and one.own is not None:
                 # An earlier version may be dropped meanwhile, or have missed a version that was renamed.
                 ours, theirs = map(self._holdings.manifests.get, (one.root, old.root))
                 same = same_chunks(ours, theirs).as_int() if ours and theirs else 0
@@ -227,7 +234,7 @@ class InPlace:
                         one.own.add(index)
         return undo
 
-    def _overwrite(self, partial: Partial, old: Place, undo: Place, fd: int) -> Place:
+    def _overwrite(self, partial: Partial, old: StoredFile, undo: StoredFile, fd: int) -> StoredFile:
         record = partial.record
         copies = self._holdings.copies
         in_wal_mode = copies.links.stays_in_wal_mode(record.key, record.size, os.pread(fd, HEADER_BYTES, 0))
@@ -235,10 +242,10 @@ class InPlace:
         try:
             changed = without(partial.have, partial.borrowed)
             with partial.handle() as redo:
-                _apply(fd, record, redo, changed, record.size, record.life.modified_ns)
+                _apply(fd, record, redo, changed, record.size, record.attrs.modified_ns)
             expose_next_write(fd)
             found = Signature.of(os.fstat(fd))
-            new = Place(old.kind, old.path, found, record.root, record.chunk_size, own_ctime=found.ctime)
+            new = StoredFile(old.kind, old.path, found, record.root, record.chunk_size, own_ctime=found.ctime)
             self._holdings.index.ask(bound(_replace_rows, copies.row(record, new), list(old.records)))
         except (OSError, StoreError):
             # If this fails too, the mark stays, and the replica is repaired like any damaged one.
@@ -251,7 +258,7 @@ class InPlace:
             self._restore_wal_mode(record, new, fd)
         return new
 
-    def _restore_wal_mode(self, record: Record, new: Place, fd: int) -> None:
+    def _restore_wal_mode(self, record: Record, new: StoredFile, fd: int) -> None:
         with contextlib.suppress(OSError):  # The next reader then switches it, which costs a pass.
             set_wal_mode(fd)
         new.with_changed_header().note_own_ctime()
@@ -300,13 +307,15 @@ def redo_updates(holdings: Holdings) -> None:
     coming = [row.record for row in ask(tables.partials) if is_database(row.record)]
     rows = ask(lambda database: list(tables.holdings(database))) if coming else []
     for record in coming:
-        held = [row for row in rows if row.place == PlaceKind.REPLICA and row.record.key == record.key]
+        held = [
+            row for row in rows if row.stored_as == StoredFileKind.REPLICA and row.record.key == record.key
+        ]
         if held and held[-1].record.sequence < record.sequence and not record.is_jsonl:
             with contextlib.suppress(OSError):
                 if _redo(holdings, record, held[-1]):
                     # No file has this signature, so the whole replica is hashed before it counts as intact.
                     unsure = Signature(record.size, 0, 0, 0)
-                    row = tables.HoldingRow(record, held[-1].place, held[-1].path, unsure, False)
+                    row = tables.HoldingRow(record, held[-1].stored_as, held[-1].path, unsure, False)
                     holdings.copies.tidy(bound(_replace_rows, row, [one.record for one in held]))
 
 
@@ -328,7 +337,7 @@ def _redo(holdings: Holdings, record: Record, old: tables.HoldingRow) -> bool:
     with open_fd(path, _FLAGS) as replica, open_fd(redo, os.O_RDONLY | os.O_CLOEXEC) as fd:
         source: AnyFile = DenseFile(fd, step) if has_redo_header(fd, record.root) else fd
         if os.pread(replica, len(MAGIC), 0) == _mark(record) and has_changes(source):
-            _apply(replica, record, source, changed, record.size, record.life.modified_ns)
+            _apply(replica, record, source, changed, record.size, record.attrs.modified_ns)
         elif Signature.of(os.fstat(replica)).inode != old.signature.inode:
             return False  # The version came as a file of its own.
         sync_file(replica)

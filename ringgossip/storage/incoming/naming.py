@@ -23,8 +23,8 @@ from ringgossip.storage.files.disk import (
     sync_folder,
 )
 from ringgossip.storage.files.folders import folder_signature, rename_folder
-from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.files.sqlite_files import are_unused, provide_wal_files, read_header, remove_journals
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import damaged_slot
 from ringgossip.storage.holdings.table import is_database
@@ -35,32 +35,32 @@ from ringgossip.storage.layout import Layout, ReplicaFolders
 
 
 class Renamed(NamedTuple):
-    """The places whose paths have changed."""
+    """The stored files whose paths have changed."""
 
-    new: Place
-    previous: Place | None = None  # of the version that was visible
+    new: StoredFile
+    previous: StoredFile | None = None  # of the version that was visible
 
 
 def is_newest(holdings: Holdings, record: Record) -> bool:
     """Return whether no later version of this artifact is visible."""
     return not any(
-        place.kind is not PlaceKind.KEPT and held.key == record.key and held.sequence > record.sequence
-        for place in holdings.table.versions(record.key)
-        for held in place.records
+        stored.kind is not StoredFileKind.KEPT and held.key == record.key and held.sequence > record.sequence
+        for stored in holdings.table.versions(record.key)
+        for held in stored.records
     )
 
 
 def orphan_of(holdings: Holdings, record: Record) -> Path | None:
     """Return the replica's path if it holds a file unknown to the index, as after the index was lost."""
     path = holdings.layout.replica_path(*record.key)
-    if any(place.path == path for place in holdings.table.versions(record.key)):
+    if any(stored.path == path for stored in holdings.table.versions(record.key)):
         return None
     if holdings.damage.damaged(record.key) is not None:
         return None
     return path if path.is_file() and not path.is_symlink() else None
 
 
-def point_symlink(layout: Layout, record: Record, place: Place) -> None:
+def point_symlink(layout: Layout, record: Record, stored: StoredFile) -> None:
     """Atomically point the symlink `<name>` at this version of a folder.
 
     No symlink is created if the file system does not support it, or another artifact uses that path.
@@ -71,7 +71,7 @@ def point_symlink(layout: Layout, record: Record, place: Place) -> None:
         if path.is_symlink() or not os.path.lexists(path):
             remove(link)
             path.parent.mkdir(parents=True, exist_ok=True)  # It is gone if the version was displaced.
-            link.symlink_to(os.path.relpath(place.path, path.parent))
+            link.symlink_to(os.path.relpath(stored.path, path.parent))
             link.rename(path)
     except OSError:
         return  # The symlink is optional: the API returns the real path.
@@ -105,25 +105,25 @@ class ReplicaNames:
             return self._make_folder_visible(record, partial, is_late)
         return (yield from self._make_file_visible(record, partial, folders, is_late))
 
-    def make_visible_again(self, record: Record, place: Place) -> Place | None:
+    def make_visible_again(self, record: Record, stored: StoredFile) -> StoredFile | None:
         """Make a kept version visible again, because the newest version has the same content.
 
-        Returns the place that was visible. After a crash before the index is updated, the file is found at
+        Returns the file that was visible. After a crash before the index is updated, the file is found at
         the replica's path, verified and reused.
         """
-        if place.listing is not None:
-            return self._make_newest(record, place)
+        if stored.listing is not None:
+            return self._make_newest(record, stored)
         path = self._layout.replica_path(*record.key)
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
             before = self._retire_visible(record, None, path, folder)
             remove_journals(
                 self._holdings.copies.journals(record, path)
-                + self._holdings.copies.journals(record, place.path)
+                + self._holdings.copies.journals(record, stored.path)
             )
             with self._holdings.renaming:
-                os.rename(place.path, base, dst_dir_fd=folder)
-                place.path = path
-                place.kind = PlaceKind.REPLICA
+                os.rename(stored.path, base, dst_dir_fd=folder)
+                stored.path = path
+                stored.kind = StoredFileKind.REPLICA
             self._holdings.links.follow(record.key)
             sync_folder(folder)
         return before
@@ -135,20 +135,20 @@ class ReplicaNames:
     ) -> Steps[Renamed]:
         path = self._layout.replica_path(*record.key)
         folder = folders.of(*record.key)
-        visible = self._place_at(record, path)
+        visible = self._stored_at(record, path)
         was_untouched = visible is not None and visible.has_own_ctime()
         previous = None
         in_wal_mode = False
         is_next = not is_late and is_newest(self._holdings, record) and not self._repairs_predecessor(record)
         if is_next or self._repairs_own_earlier(record):
-            kind = PlaceKind.REPLICA
+            kind = StoredFileKind.REPLICA
             header = read_header(path) if is_database(record) else b""
             in_wal_mode = self._holdings.links.stays_in_wal_mode(record.key, record.size, header)
             if in_wal_mode:
                 partial.set_wal_mode()
             previous = self._retire_visible(record, partial, path, folder)
         else:
-            kind = PlaceKind.KEPT
+            kind = StoredFileKind.KEPT
             path = self._layout.replica_path(*record.key, kept=record.sequence)
             self._set_aside_predecessors(record, path)
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
@@ -163,9 +163,11 @@ class ReplicaNames:
         yield
         folders.sync(folder)
         if found.inode != partial.inode:  # It was copied to another file system.
-            return Renamed(Place(kind, path, found, record.root, record.chunk_size).unverified(), previous)
-        place = Place(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
-        return Renamed(place.with_changed_header() if in_wal_mode else place, previous)
+            return Renamed(
+                StoredFile(kind, path, found, record.root, record.chunk_size).unverified(), previous
+            )
+        stored = StoredFile(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
+        return Renamed(stored.with_changed_header() if in_wal_mode else stored, previous)
 
     def _repairs_predecessor(self, record: Record) -> bool:
         """Return whether a download replaces a changed predecessor, while a later replica awaits repair too.
@@ -190,14 +192,14 @@ class ReplicaNames:
     def _set_aside_predecessors(self, record: Record, path: Path) -> None:
         """Move to damaged/ the changed predecessors that a download repairs, or whose path it needs."""
         copies = self._holdings.copies
-        for changed, place in copies.changed_predecessors.of(record.key).items():
+        for changed, stored in copies.changed_predecessors.of(record.key).items():
             slot = damaged_slot(changed, record)
-            if slot is None and place.path != path:
+            if slot is None and stored.path != path:
                 continue
-            if os.path.lexists(place.path):
-                copies.written.watch_if_written(changed, place)
-                self._keep_changed(place.path, changed, record, in_place=place.path == path)
-                remove_journals(copies.journals(changed, place.path))
+            if os.path.lexists(stored.path):
+                copies.written.watch_if_written(changed, stored)
+                self._keep_changed(stored.path, changed, record, in_place=stored.path == path)
+                remove_journals(copies.journals(changed, stored.path))
             copies.changed_predecessors.discard(changed)
             if changed != record:
                 copies.forget(changed)
@@ -221,14 +223,14 @@ class ReplicaNames:
         if in_wal_mode:
             provide_wal_files(path)
 
-    def _place_at(self, record: Record, path: Path) -> Place | None:
+    def _stored_at(self, record: Record, path: Path) -> StoredFile | None:
         return next(
-            (place for place in self._holdings.table.versions(record.key) if place.path == path), None
+            (stored for stored in self._holdings.table.versions(record.key) if stored.path == path), None
         )
 
     def _retire_visible(
         self, record: Record, partial: Partial | None, path: Path, folder: int
-    ) -> Place | None:
+    ) -> StoredFile | None:
         """Link the visible version to `<name>@<sequence>` and return its place; move unknown files aside."""
         try:
             found = os.stat(path.name, dir_fd=folder, follow_symlinks=False)
@@ -239,15 +241,15 @@ class ReplicaNames:
             return None
         if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
-        if (place := self._place_at(record, path)) is not None:
+        if (stored := self._stored_at(record, path)) is not None:
             with self._holdings.renaming, contextlib.suppress(ChunkChanged):
-                self._holdings.reader.inspect(place)
-                older = max(held.sequence for held in place.records if held.key == record.key)
+                self._holdings.reader.inspect(stored)
+                older = max(held.sequence for held in stored.records if held.key == record.key)
                 kept = path.with_name(f"{path.name}@{older}")
                 self._give_name(path, folder, path.name, kept.name, found.st_ino)
-                place.path = kept
-                place.kind = PlaceKind.KEPT
-                return place
+                stored.path = kept
+                stored.kind = StoredFileKind.KEPT
+                return stored
         self._set_aside(record, partial, path, found)
         return None
 
@@ -270,7 +272,7 @@ class ReplicaNames:
     def _has_replicas_in(self, folder: Path) -> bool:
         """Return whether any stored or incoming replica has its path below `folder`."""
         coming = [self._layout.replica_path(*partial.record.key) for partial in self._downloads()]
-        held = [place.path for place in self._holdings.table.all_places()]
+        held = [stored.path for stored in self._holdings.table.all_files()]
         return any(path.is_relative_to(folder) for path in held) or any(
             folder in path.parents for path in coming
         )
@@ -314,13 +316,13 @@ class ReplicaNames:
             if not is_exchanged:
                 rename_folder(partial.path, path)
             sync_folder(folder)
-        place = Place(PlaceKind.KEPT, path, signature, record.root, record.chunk_size)
+        stored = StoredFile(StoredFileKind.KEPT, path, signature, record.root, record.chunk_size)
         if Signature.of(path.lstat()).inode != signature.inode:  # It was copied to another file system.
-            place.unverified().signature = folder_signature(path, listing) or signature
-        place.listing = listing
+            stored.unverified().signature = folder_signature(path, listing) or signature
+        stored.listing = listing
         if is_late or not is_newest(self._holdings, record):
-            return Renamed(place)
-        return Renamed(place, self._make_newest(record, place))
+            return Renamed(stored)
+        return Renamed(stored, self._make_newest(record, stored))
 
     def _exchange_folder(self, record: Record, path: Path, partial: Partial) -> bool:
         """Move what is at `path` to damaged/; return whether the new folder took its place atomically."""
@@ -336,11 +338,11 @@ class ReplicaNames:
             self._on_problem(f"{path} was unknown to the index: moved to {moved}")
         return exchanged
 
-    def _make_newest(self, record: Record, place: Place) -> Place | None:
-        """Mark this folder as the newest version; return the place of the previous newest."""
+    def _make_newest(self, record: Record, stored: StoredFile) -> StoredFile | None:
+        """Mark this folder as the newest version; return the file of the previous newest."""
         others = self._holdings.table.versions(record.key)
-        before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
+        before = next((other for other in others if other.kind is StoredFileKind.REPLICA), None)
         if before is not None:
-            before.kind = PlaceKind.KEPT
-        place.kind = PlaceKind.REPLICA
+            before.kind = StoredFileKind.KEPT
+        stored.kind = StoredFileKind.REPLICA
         return before

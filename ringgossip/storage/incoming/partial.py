@@ -53,8 +53,8 @@ from ringgossip.storage.files.folders import (
     staging_path,
 )
 from ringgossip.storage.files.openers import has_leases
-from ringgossip.storage.files.places import Place
 from ringgossip.storage.files.sqlite_files import set_wal_mode
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.spares import SPARE_FROM, Basis, IdleFile
 from ringgossip.storage.index import tables
@@ -69,12 +69,12 @@ _SETTLE_SECONDS: Final = 0.1
 _UPDATED: Final = 8
 
 
-class Lender(NamedTuple):
+class ChunkDonor(NamedTuple):
     """An open file that has some chunks of a new version, at the same positions."""
 
     file: Handle[AnyFile]
     chunks: int  # a bit set
-    replica: Place | None = None  # set for a database, which `in_place.py` updates
+    replica: StoredFile | None = None  # set for a database, which `in_place.py` updates
 
 
 class Partial:
@@ -91,14 +91,14 @@ class Partial:
         basis: Basis | None = None,
         index: Index | None = None,
         older: OlderFolder | None = None,
-        lender: Lender | None = None,
+        donor: ChunkDonor | None = None,
         stores_densely: bool = False,
     ) -> None:
         """Create or resume the file, or start from `basis`; `known` is the index's entry for it.
 
         For a folder, `index` stores the listing and `older` is a locally stored version.
 
-        The chunks of `lender` are `borrowed`: they count as written, but are read from that file, and are
+        The chunks of `donor` are `borrowed`: they count as written, but are read from that file, and are
         never recorded as synced. A new file has holes in their place or, with `stores_densely`, `is_dense`.
         A dense file cannot become the replica.
 
@@ -124,8 +124,8 @@ class Partial:
         self.folder: ArrivingFolder | None = None
         self.synced = b""
         self.written: BitSet
-        self.lender = lender
-        self.borrowed = 0 if lender is None else lender.chunks
+        self.donor = donor
+        self.borrowed = 0 if donor is None else donor.chunks
         self._lock = Lock()
         self._syncing = Lock()
         self._writing = Lock()
@@ -374,7 +374,7 @@ class Partial:
             if index >= self.written.length or index not in self.written or self._failed:
                 raise ChunkMissing("not here yet")
             unhashed = self._unhashed >> index & 1
-            handle = self.lender.file if self.lender and self.borrowed >> index & 1 else self._handle
+            handle = self.donor.file if self.donor and self.borrowed >> index & 1 else self._handle
         try:
             with handle as fd:
                 got = read_at(fd, view, index * self.record.chunk_size)
@@ -388,10 +388,10 @@ class Partial:
 
     def copy_borrowed(self) -> None:
         """Copy the borrowed start of a growing file into the file; `verify` hashes them."""
-        if self.lender is None or not self.borrowed:
+        if self.donor is None or not self.borrowed:
             return
         try:
-            with self.lender.file as source, self._handle as fd:
+            with self.donor.file as source, self._handle as fd:
                 copy_range(source, 0, self.span(0, self.borrowed.bit_length()), fd, 0)
         except OSError as problem:
             raise store_error(problem, f"{self.record.key.text} cannot be written") from None
@@ -400,7 +400,7 @@ class Partial:
 
     def seal(self) -> None:
         """Set the source's modification time and note the signature that the finished copy must keep."""
-        modified_ns = self.record.life.modified_ns
+        modified_ns = self.record.attrs.modified_ns
         try:
             # Retry applying a folder's listing, in case a full disk prevented it earlier.
             self._check_listing()
@@ -511,9 +511,9 @@ class Partial:
         # pass for a reader of the replica from now on.
         with contextlib.suppress(OSError):
             self._handle.close()
-        if self.lender is not None:
+        if self.donor is not None:
             with contextlib.suppress(OSError):
-                self.lender.file.close()
+                self.donor.file.close()
 
 
 class Keeper:

@@ -28,7 +28,7 @@ from ringgossip.storage.files.disk import (
     store_error,
 )
 from ringgossip.storage.files.folders import OlderFolder
-from ringgossip.storage.files.places import PlaceKind
+from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.whole_copies import why_whole
@@ -37,7 +37,7 @@ from ringgossip.storage.incoming.hashed import save_hashed
 from ringgossip.storage.incoming.in_place import InPlace, NotInPlace
 from ringgossip.storage.incoming.methods import Destination, choose_destinations
 from ringgossip.storage.incoming.naming import is_newest, orphan_of
-from ringgossip.storage.incoming.partial import Keeper, Lender, Partial
+from ringgossip.storage.incoming.partial import ChunkDonor, Keeper, Partial
 from ringgossip.storage.incoming.reserve import Reserve
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import SPARE_FROM, Basis, IdleFile, Spares
@@ -166,11 +166,11 @@ class Receiving:
 
     def older(self, record: Record) -> Manifest | None:
         """Return the manifest of the delta base: the artifact's newest version here, else a relative."""
-        for place in (*self._holdings.table.versions(record.key), *self._holdings.table.relatives(record)):
-            if place.chunk_size == record.chunk_size and place.root != record.root:
-                self._holdings.reader.is_unchanged(place)  # marks the place as lost if its file is missing
-                if not place.forgotten:
-                    return self._holdings.manifests.get(place.root)
+        for stored in (*self._holdings.table.versions(record.key), *self._holdings.table.relatives(record)):
+            if stored.chunk_size == record.chunk_size and stored.root != record.root:
+                self._holdings.reader.is_unchanged(stored)  # marks it as lost if it is missing
+                if not stored.forgotten:
+                    return self._holdings.manifests.get(stored.root)
         return None
 
     def begin(
@@ -193,19 +193,19 @@ class Receiving:
             if root in self._open:
                 raise StoreError(f"{record.key.text} is already being received")
         known = self._spares.pop(root)
-        partial = lender = None
+        partial = donor = None
         redo: list[Partial] = []
         try:
             basis = None if known else self._spares.begin(record, manifest, self._destinations(record))
             path = self._layout.part(root)
-            lender = self._lender(record, manifest, basis, obstacle)
-            if known and lender is None and is_dense_redo(path, root):
+            donor = self._donor(record, manifest, basis, obstacle)
+            if known and donor is None and is_dense_redo(path, root):
                 # The version needs a file of its own now, which copies what the redo file has.
                 redo.append(Partial(record, manifest, path, known=known, on_much_written=self._keeper.nudge))
                 remove(path)
                 known = None
             if not known:
-                self._note_method(record, is_whole=basis is None and lender is None)
+                self._note_method(record, is_whole=basis is None and donor is None)
             older = self._older_folder(record) if record.is_folder else None
             partial = Partial(
                 record,
@@ -216,7 +216,7 @@ class Receiving:
                 basis=basis,
                 index=self._index,
                 older=older,
-                lender=lender,
+                donor=donor,
                 stores_densely=self._holdings.stores_densely,
             )
             partial.base = base
@@ -232,8 +232,8 @@ class Receiving:
             # Keep the file's state for the retry.
             if partial is not None:
                 partial.close()
-            elif lender is not None:
-                lender.file.close()
+            elif donor is not None:
+                donor.file.close()
             if known is not None:
                 self._spares.put(known.row, known.hashed, known.signature)
             raise
@@ -272,8 +272,8 @@ class Receiving:
                     read_at(source, view, index * record.chunk_size)
                 self.write(root, index, view, None)
 
-        assert redo.lender is not None
-        with redo.handle() as changes, redo.lender.file as replica:
+        assert redo.donor is not None
+        with redo.handle() as changes, redo.donor.file as replica:
             self.abandon(root, keep=False)
             have, planned = self.begin(record, redo.manifest, redo.base, obstacle)
             take(without(redo.have, redo.borrowed), changes)
@@ -284,9 +284,9 @@ class Receiving:
         partial.patched = redo.patched
         return partial
 
-    def _lender(
+    def _donor(
         self, record: Record, manifest: Manifest, basis: Basis | None, obstacle: str
-    ) -> Lender | None:
+    ) -> ChunkDonor | None:
         """Open the replica whose chunks a download can borrow, if any, and reserve the space for the rest."""
         path = self._layout.part(record.root)
         if not _is_sqlite(record):
@@ -313,13 +313,13 @@ class Receiving:
         """Return the newest intact version of a folder that the store owns, for reusing its files."""
         if not is_newest(self._holdings, record):
             return None  # Hard links would give the newest version the file times of an older one.
-        for place in self._holdings.table.versions(record.key):
-            manifest = self._holdings.manifests.get(place.root)
-            ours = place.kind is not PlaceKind.USER and place.chunk_size == record.chunk_size
-            if ours and place.listing is not None and manifest is not None:
-                signature, hashed = place.signature, place.hashed
-                if self._holdings.reader.is_unchanged(place):
-                    return OlderFolder(place.path, signature, place.listing, manifest, hashed)
+        for stored in self._holdings.table.versions(record.key):
+            manifest = self._holdings.manifests.get(stored.root)
+            ours = stored.kind is not StoredFileKind.USER and stored.chunk_size == record.chunk_size
+            if ours and stored.listing is not None and manifest is not None:
+                signature, hashed = stored.signature, stored.hashed
+                if self._holdings.reader.is_unchanged(stored):
+                    return OlderFolder(stored.path, signature, stored.listing, manifest, hashed)
         return None
 
     def _siblings(self, record: Record) -> list[Partial]:

@@ -55,8 +55,8 @@ class Reserve:
     def _release_base(self, min_bytes: int) -> bool:
         """Release the largest delta base; return False if none is larger than `min_bytes`."""
         sizes: dict[ArtifactKey, int] = {}
-        for key, places in self._holdings.table.previous_places().items():
-            sizes[key] = sum(allocated(place.path) for place in places)
+        for key, stored_files in self._holdings.table.previous_files().items():
+            sizes[key] = sum(allocated(stored.path) for stored in stored_files)
         largest = max(sizes, key=sizes.__getitem__, default=None)
         if largest is None or sizes[largest] <= min_bytes:
             return False

@@ -37,7 +37,7 @@ from ringgossip.storage.files.disk import (
     write_at,
 )
 from ringgossip.storage.files.folders import ArrivingFolder
-from ringgossip.storage.files.places import PlaceKind
+from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.index import manifests
@@ -132,30 +132,30 @@ class Reuse:
         seen = set()
         candidates = [
             *self._holdings.table.versions(record.key)[:_VERSIONS],
-            *self._holdings.table.places(record.root),
+            *self._holdings.table.stored_files(record.root),
         ]
         # Every copied chunk is hashed, so the good ones of a damaged file can be used.
         candidates += self._holdings.damage.all_of(record.key).values()
-        for place in candidates:
+        for stored in candidates:
             if not missing:
                 break
-            if place.root in seen or place.chunk_size != record.chunk_size or place.own is not None:
+            if stored.root in seen or stored.chunk_size != record.chunk_size or stored.own is not None:
                 continue
-            seen.add(place.root)
-            other = self._holdings.manifests.get(place.root)
+            seen.add(stored.root)
+            other = self._holdings.manifests.get(stored.root)
             if other is None:
                 continue
             same, missing = _split(missing, manifest, other)
             handle: Handle[AnyFile] | None
             try:
-                if place.kind is PlaceKind.USER:
-                    handle = self._holdings.files.get(place)
+                if stored.kind is StoredFileKind.USER:
+                    handle = self._holdings.files.get(stored)
                 else:
-                    # Our own descriptor stays open if the place turns out to be damaged meanwhile.
-                    self._opened.append(handle := place.open())
+                    # Our own descriptor stays open if the file turns out to be damaged meanwhile.
+                    self._opened.append(handle := stored.open())
             except (OSError, StoreError):
                 handle = None
-            self._add(same, handle, place.root)
+            self._add(same, handle, stored.root)
         return missing
 
     def _by_sibling(self, missing: list[int], sibling: Partial) -> list[int]:
@@ -236,16 +236,18 @@ class Reuse:
         for start in range(0, len(hashes), _SLICE):
             some = hashes[start : start + _SLICE]
             found = read(bound(manifests.find_chunks, hashes=some, but=root), stale=True)
-            for hash_, places in found.items():
-                for other, at in places:
+            for hash_, stored_files in found.items():
+                for other, at in stored_files:
                     if self._is_readable(other, at, manifest.chunk_size):
                         for index in by_hash[hash_]:
                             self._extend(index, other, at)
                         break
 
     def _is_readable(self, root: bytes, index: int, chunk_size: int) -> bool:
-        places = self._holdings.table.places(root)
-        return any(place.chunk_size == chunk_size and index * chunk_size < place.size for place in places)
+        stored_files = self._holdings.table.stored_files(root)
+        return any(
+            stored.chunk_size == chunk_size and index * chunk_size < stored.size for stored in stored_files
+        )
 
     def _extend(self, index: int, root: bytes, at: int) -> None:
         last = self.runs[-1] if self.runs else None
@@ -493,14 +495,14 @@ class _Verifier:
         view = buffer[: partial.span(first, count)]
         got = partial.read_back(first, view)
         amount, written, bad = 0, list[int](), list[int]()
-        for place in range(count):
-            at = place * partial.record.chunk_size
+        for stored in range(count):
+            at = stored * partial.record.chunk_size
             chunk = view[at : at + partial.record.chunk_size]
-            if at + len(chunk) <= got and hash_bytes(chunk) == partial.manifest.chunk_hash(first + place):
-                written.append(first + place)
+            if at + len(chunk) <= got and hash_bytes(chunk) == partial.manifest.chunk_hash(first + stored):
+                written.append(first + stored)
                 amount += len(chunk)
             else:
-                bad.append(first + place)
+                bad.append(first + stored)
         partial.note_written(written, amount)
         return written, bad
 

@@ -60,7 +60,7 @@ from ringgossip.storage.files.disk import (
 )
 from ringgossip.storage.files.folders import remove_all, staging_path
 from ringgossip.storage.files.openers import is_in_use
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.methods import Destination
@@ -193,8 +193,8 @@ class Spares:
 
         A repair takes the version that it began with, for minutes. Another spare would be a third copy.
         """
-        places = self._holdings.table.versions(record.key) if record.life.versions <= 1 else ()
-        return any(place.kind is PlaceKind.KEPT and not place.predecessors for place in places)
+        stored_files = self._holdings.table.versions(record.key) if record.attrs.versions <= 1 else ()
+        return any(stored.kind is StoredFileKind.KEPT and not stored.predecessors for stored in stored_files)
 
     def note_reader(self, key: ArtifactKey) -> None:
         """Note that a reader kept a file of this artifact from being updated."""
@@ -206,45 +206,49 @@ class Spares:
         is_read = monotonic() < self._read_at.get(key, -math.inf) + _READER_SECONDS
         return is_read and key not in self.backups and self._space.is_above_floor()
 
-    def keep(self, record: Record, place: Place) -> bool:
+    def keep(self, record: Record, stored: StoredFile) -> bool:
         """Turn the copy of a dropped version into a spare; return False if it should be deleted."""
         path = self._layout.part(record.root)
         try:
-            if not self._is_worth_keeping(record, place) or path.exists():
+            if not self._is_worth_keeping(record, stored) or path.exists():
                 return False
-            count = chunk_count(place.size, place.chunk_size)
+            count = chunk_count(stored.size, stored.chunk_size)
             whole = (1 << count) - 1
-            row = tables.PartialRow(record, place.signature.inode, BitSet.of(count, whole).packed())
+            row = tables.PartialRow(record, stored.signature.inode, BitSet.of(count, whole).packed())
             # Write the index row before the rename: after a crash in between, the file is still the old
             # version.
             self._index.ask(lambda database: tables.put_partial(database, row))
-            untouched = place.has_own_ctime()
-            place.path.rename(path)
+            untouched = stored.has_own_ctime()
+            stored.path.rename(path)
             ctime = Signature.of(path.lstat()).ctime if untouched else 0
             # Make the rename durable, so that overwritten data can never appear at the old path.
-            sync_folder(place.path.parent)
+            sync_folder(stored.path.parent)
             sync_folder(path.parent)
         except (OSError, StoreError):
             self._index.call(bound(tables.drop_partial, root=record.root))
             return False
-        self.put(row, place.hashed, place.signature._replace(ctime=ctime))
+        self.put(row, stored.hashed, stored.signature._replace(ctime=ctime))
         return True
 
-    def _is_worth_keeping(self, record: Record, place: Place) -> bool:
-        if not self._in_place or place.kind is not PlaceKind.KEPT or place.size < threshold(SPARE_FROM):
+    def _is_worth_keeping(self, record: Record, stored: StoredFile) -> bool:
+        if (
+            not self._in_place
+            or stored.kind is not StoredFileKind.KEPT
+            or stored.size < threshold(SPARE_FROM)
+        ):
             return False
-        if place.listing is not None:
+        if stored.listing is not None:
             return False  # A reader may be about to open another file of this folder.
         if not self.may_have(record) and not self._serves_readers(record.key):
             return False
-        found = os.lstat(place.path)
-        if found.st_nlink > 1 + len(self._holdings.links.names_of(record.key, place.path)):
+        found = os.lstat(stored.path)
+        if found.st_nlink > 1 + len(self._holdings.links.names_of(record.key, stored.path)):
             return False  # Any other hard link is the user's copy.
-        if found.st_size != place.size or Signature.of(found).inode != place.signature.inode:
+        if found.st_size != stored.size or Signature.of(found).inode != stored.signature.inode:
             return False
-        return self._serves_successor(record, place)
+        return self._serves_successor(record, stored)
 
-    def _serves_successor(self, record: Record, place: Place) -> bool:
+    def _serves_successor(self, record: Record, stored: StoredFile) -> bool:
         versions = self._holdings.table.versions(record.key)
         if not versions:
             return False
@@ -253,7 +257,7 @@ class Spares:
         if self._clones:
             return False  # The next version starts from a reflink.
         ours = self._holdings.manifests.get(versions[0].root)
-        theirs = self._holdings.manifests.get(place.root)
+        theirs = self._holdings.manifests.get(stored.root)
         return ours is not None and theirs is not None and _has_much(same_chunks(ours, theirs))
 
     def build(self, goes_on: Callable[[], bool]) -> None:
@@ -285,8 +289,8 @@ class Spares:
             set_room_aside(file.fileno(), record.size)
             for start in range(0, record.size, len(buffer)):
                 piece = buffer[: record.size - start]
-                for place in self._holdings.table.versions(record.key)[:1]:
-                    with contextlib.suppress(StoreError), self._holdings.files.get(place) as source:
+                for stored in self._holdings.table.versions(record.key)[:1]:
+                    with contextlib.suppress(StoreError), self._holdings.files.get(stored) as source:
                         read_at(source, piece, start)
                 for index, at in enumerate(range(0, len(piece), step), start // step):
                     if hash_bytes(piece[at : at + step]) == manifest.chunk_hash(index):
@@ -417,22 +421,25 @@ class Spares:
 
     def _clone(self, record: Record, manifest: Manifest) -> Basis | None:
         """Reflink a similar local version to the partial path, where the file system can."""
-        for place in self._holdings.table.versions(record.key):
-            if place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or place.chunk_size != record.chunk_size:
+        for stored in self._holdings.table.versions(record.key):
+            if (
+                stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+                or stored.chunk_size != record.chunk_size
+            ):
                 continue
-            theirs = self._holdings.manifests.get(place.root)
+            theirs = self._holdings.manifests.get(stored.root)
             if theirs is None or not _has_much(have := same_chunks(manifest, theirs)):
                 continue
             path = self._layout.part(record.root)
             remove(path)
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
             try:
-                with self._holdings.files.get(place) as source:
+                with self._holdings.files.get(stored) as source:
                     assert isinstance(source, int)
                     self._clones = clone(source, fd)
-                self._holdings.reader.inspect(place)
+                self._holdings.reader.inspect(stored)
                 if self._clones:
-                    return Basis(fd, BitSet.of(have.length, have.as_int() & place.hashed), False, theirs)
+                    return Basis(fd, BitSet.of(have.length, have.as_int() & stored.hashed), False, theirs)
             except (OSError, StoreError):
                 pass  # The next read of that copy reports the error.
             os.close(fd)

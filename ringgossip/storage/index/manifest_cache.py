@@ -52,14 +52,14 @@ class ManifestCache:
         The manifests of several 50 GB files do not fit in the cache, and would evict each other at every
         chunk.
         """
-        page, place = divmod(index, HASHES_PER_PAGE)
+        page, position = divmod(index, HASHES_PER_PAGE)
         manifest = self.cached(root)
         if manifest is None and self._index.read(partial(manifests.length, root=root)) <= _CACHE_BYTES // 4:
             manifest = self.get(root)
         if manifest is not None:
             return manifest.hashes.startswith(hash_, index * HASH_BYTES)
         hashes = self._index.read(lambda database: manifests.page_of(database, root, 0, page))
-        return hashes is not None and hashes.startswith(hash_, place * HASH_BYTES)
+        return hashes is not None and hashes.startswith(hash_, position * HASH_BYTES)
 
     def get(self, root: bytes, *, stale: bool = False) -> Manifest | None:
         """Return a manifest, or None. With `stale`, one that was stored a moment ago may be missed."""

@@ -1,10 +1,10 @@
 """Store manifests so that versions share equal pages, and find a chunk by its hash.
 
 A page is a block of a manifest's hashes. Pages are keyed by their own hash and shared between contents; a
-content lists its pages by position (`place`). `chunk_pages` maps the first 8 bytes of a chunk's hash to the
-pages that contain it, so any version with such a page can supply the chunk. Versions differ in few hashes, so
-similar pages are grouped into a family whose common hashes are indexed once: the cost of a new version is
-proportional to its new chunks.
+content lists its pages by position (`position`). `chunk_pages` maps the first 8 bytes of a chunk's hash to
+the pages that contain it, so any version with such a page can supply the chunk. Versions differ in few
+hashes, so similar pages are grouped into a family whose common hashes are indexed once: the cost of a new
+version is proportional to its new chunks.
 
 A large manifest gets a sparse index instead, `sampled_chunks`: one hash in 64 maps to its page, and the
 others are found by searching that page. A run of 200 chunks is found 96 times in 100, a single chunk rarely.
@@ -58,18 +58,18 @@ def put(database: sqlite3.Connection, manifest: Manifest, older: Manifest | None
     fresh = []
     for level in range(manifest.level_count):
         pages = max(1, -(-level_lengths(manifest.size, manifest.chunk_size)[level] // HASHES_PER_PAGE))
-        for place in range(pages):
-            hash_ = manifest.identity(level, place) or root  # An empty file's page has no hash.
+        for position in range(pages):
+            hash_ = manifest.identity(level, position) or root  # An empty file's page has no hash.
             row = database.execute("SELECT id FROM pages WHERE hash = ?", (hash_,)).fetchone()
             if row is not None:
                 page = row[0]
             elif level == 0 and manifest.chunk_count >= SPARSE_FROM:
-                page = _put_chained(database, hash_, manifest.page(0, place), place, older)
+                page = _put_chained(database, hash_, manifest.page(0, position), position, older)
             else:
-                page = _insert(database, hash_, manifest.page(level, place))
+                page = _insert(database, hash_, manifest.page(level, position))
                 if level == 0:
                     fresh.append(page)
-            database.execute("INSERT INTO content_pages VALUES(?, ?, ?, ?)", (root, level, place, page))
+            database.execute("INSERT INTO content_pages VALUES(?, ?, ?, ?)", (root, level, position, page))
     database.execute("INSERT INTO contents VALUES(?, ?, ?)", (root, manifest.size, manifest.chunk_size))
     return fresh
 
@@ -79,13 +79,13 @@ def _insert(database: sqlite3.Connection, hash_: bytes, data: bytes) -> int:
 
 
 def _put_chained(
-    database: sqlite3.Connection, hash_: bytes, data: bytes, place: int, older: Manifest | None
+    database: sqlite3.Connection, hash_: bytes, data: bytes, position: int, older: Manifest | None
 ) -> int:
     """Store a page of a large manifest, as a delta if that is short and its chain has room; return its id."""
     if older is not None:
         query = "SELECT id, base, room FROM pages JOIN page_chains ON page = id WHERE hash = ? AND room > 0"
-        row = database.execute(query, (older.identity(0, place),)).fetchone()
-        if row is not None and len(delta := page_changes(older.page(0, place), data)) <= _DELTA_BYTES:
+        row = database.execute(query, (older.identity(0, position),)).fetchone()
+        if row is not None and len(delta := page_changes(older.page(0, position), data)) <= _DELTA_BYTES:
             base, base_of_base, room = row
             if base_of_base is None:
                 database.execute("UPDATE meta SET value = ? WHERE key = 'format'", (FORMAT_WITH_DELTAS,))
@@ -93,7 +93,9 @@ def _put_chained(
             database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, ?, ?)", (page, base, room - 1))
             return page
     page = _insert(database, hash_, data)
-    database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, NULL, ?)", (page, _CHAIN + place % _CHAIN))
+    database.execute(
+        "INSERT OR REPLACE INTO page_chains VALUES(?, NULL, ?)", (page, _CHAIN + position % _CHAIN)
+    )
     database.executemany("INSERT OR IGNORE INTO sampled_chunks VALUES(?, ?)", _sample_rows(page, data))
     return page
 
@@ -117,9 +119,9 @@ def _sample_rows(page: int, data: bytes) -> list[tuple[int, int]]:
     """Return the rows of a page in the sparse index."""
     find, rows = data[::HASH_BYTES].find, []
     for first in range(_SAMPLED_BELOW):
-        place = -1
-        while (place := find(first, place + 1)) >= 0:
-            rows.append((_PREFIX.unpack_from(data, place * HASH_BYTES)[0], page))
+        position = -1
+        while (position := find(first, position + 1)) >= 0:
+            rows.append((_PREFIX.unpack_from(data, position * HASH_BYTES)[0], page))
     return rows
 
 
@@ -215,10 +217,10 @@ def get(database: sqlite3.Connection, root: bytes) -> Manifest | None:
     return Manifest(row[0], row[1], hashes[:whole].ljust(whole, b"\0"))
 
 
-def page_of(database: sqlite3.Connection, root: bytes, level: int, place: int) -> bytes | None:
+def page_of(database: sqlite3.Connection, root: bytes, level: int, position: int) -> bytes | None:
     """Return one page of a content."""
     query = "SELECT page FROM content_pages WHERE root = ? AND level = ? AND place = ?"
-    row = database.execute(query, (root, level, place)).fetchone()
+    row = database.execute(query, (root, level, position)).fetchone()
     return None if row is None else _read(database, row[0])
 
 
@@ -291,11 +293,11 @@ def find_chunks(
                 members[family] = [
                     (data, _uses(database, page, but)) for page, data in _members(database, family)
                 ]
-            for data, places in members[family]:
-                offset = _offset(data, hash_) if places else -1
+            for data, positions in members[family]:
+                offset = _offset(data, hash_) if positions else -1
                 if offset >= 0:
                     found.setdefault(hash_, []).extend(
-                        (root, place * HASHES_PER_PAGE + offset) for root, place in places
+                        (root, position * HASHES_PER_PAGE + offset) for root, position in positions
                     )
     return found
 
@@ -331,16 +333,16 @@ def _uses(database: sqlite3.Connection, page: int, but: bytes) -> list[tuple[byt
 
 def _offset(page: bytes, hash_: bytes, firsts: bytes = b"") -> int:
     """Return the position of a hash in a page, or -1. Scans only the first byte of each hash."""
-    firsts, place = firsts or page[::HASH_BYTES], -1
-    while (place := firsts.find(hash_[0], place + 1)) >= 0:
-        if page.startswith(hash_, place * HASH_BYTES):
+    firsts, position = firsts or page[::HASH_BYTES], -1
+    while (position := firsts.find(hash_[0], position + 1)) >= 0:
+        if page.startswith(hash_, position * HASH_BYTES):
             break
-    return place
+    return position
 
 
 def _prefix(hash_: bytes) -> int:
     return int(_PREFIX.unpack_from(hash_)[0])
 
 
-def _hashes_at(page: bytes, places: Iterable[int]) -> list[bytes]:
-    return [page[place * HASH_BYTES : (place + 1) * HASH_BYTES] for place in places]
+def _hashes_at(page: bytes, positions: Iterable[int]) -> list[bytes]:
+    return [page[position * HASH_BYTES : (position + 1) * HASH_BYTES] for position in positions]

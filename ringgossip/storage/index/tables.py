@@ -99,7 +99,7 @@ class HoldingRow:
     """The index row of a copy; `path` is relative to the data folder if it is inside it."""
 
     record: Record
-    place: str
+    stored_as: str  # a `StoredFileKind`; the column is `stored_as`
     path: str
     signature: Signature
     is_predecessor: bool
@@ -267,7 +267,7 @@ def put_holding(database: sqlite3.Connection, row: HoldingRow) -> None:
     """Store a copy's row and its record."""
     database.execute(
         "INSERT OR REPLACE INTO holdings VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        (row.record.hash, row.record.root, row.place, row.path, *row.signature, row.is_predecessor),
+        (row.record.hash, row.record.root, row.stored_as, row.path, *row.signature, row.is_predecessor),
     )
     put_record(database, row.record)
 
@@ -296,12 +296,12 @@ def holdings(database: sqlite3.Connection) -> Iterator[HoldingRow]:
     """Yield every copy whose record is here, older versions first."""
     query = """SELECT packed, place, path, size, mtime, ctime, inode, pinned
                FROM holdings JOIN records ON hash = record ORDER BY sequence"""
-    for packed, place, path, size, mtime, ctime, inode, is_predecessor in database.execute(query):
+    for packed, stored_as, path, size, mtime, ctime, inode, is_predecessor in database.execute(query):
         try:
             record = unpack_record(packed)
         except PeerMisbehaved:
             continue
-        yield HoldingRow(record, place, path, Signature(size, mtime, ctime, inode), bool(is_predecessor))
+        yield HoldingRow(record, stored_as, path, Signature(size, mtime, ctime, inode), bool(is_predecessor))
 
 
 def put_changes(database: sqlite3.Connection, row: ChangesRow) -> None:

@@ -21,8 +21,8 @@ from ringgossip.content.record import (
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
 from ringgossip.kinds import Kind
-from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.files.sqlite_files import journal_state
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
@@ -70,13 +70,13 @@ class DatabaseReader:
         earlier = b"" if last is None or not rules.has_games else self._sample_of(last)
         # Other content than the last version's must be compared with it, which takes a snapshot.
         if known is not None and (last is None or last.root == known.root):
-            place = self._unsigned.find_and_reserve(known.root, path, None)
-            if place is not None:
-                self._live.open_source(place)
+            stored = self._unsigned.find_and_reserve(known.root, path, None)
+            if stored is not None:
+                self._live.open_source(stored)
                 self._rows.remember_state(rules, path, fingerprint, state)
                 if rules.live and not reading.moved_to:
-                    self._resume_following(path, place, fingerprint)
-                return SourceRead(place, known, Evidence.SNAPSHOT, known=True)
+                    self._resume_following(path, stored, fingerprint)
+                return SourceRead(stored, known, Evidence.SNAPSHOT, known=True)
         if last is not None and _lacks_fields(earlier):
             earlier = self._sampled_again(last, earlier)
         if progress is not None:
@@ -108,14 +108,14 @@ class DatabaseReader:
         except StoreError:
             still()  # The disk is not to blame for a file that has left.
             raise
-        place = self._unsigned.keep_snapshot(snapshot, path, root, progress)
+        stored = self._unsigned.keep_snapshot(snapshot, path, root, progress)
         taken = snapshot.taken
         inspection = taken.inspection() if rules.has_games else inspection
-        row = self._rows.remember(rules, path, taken.source_signature, place, inspection)
+        row = self._rows.remember(rules, path, taken.source_signature, stored, inspection)
         self._rows.remember_state(rules, path, taken.source_signature, state)
-        begun_again = taken.begun_again and last is not None and last.root != place.root
+        begun_again = taken.begun_again and last is not None and last.root != stored.root
         read = SourceRead(
-            place,
+            stored,
             row,
             Evidence.SNAPSHOT,
             writer_stall=taken.writer_stall,
@@ -126,13 +126,13 @@ class DatabaseReader:
         )
         return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
 
-    def _resume_following(self, path: Path, place: Place, fingerprint: bytes) -> None:
+    def _resume_following(self, path: Path, stored: StoredFile, fingerprint: bytes) -> None:
         """Spare a large database that has not changed since our last run the pass for its next game."""
-        if not is_large(place.size) or self._live.helper.has_followed(path):
+        if not is_large(stored.size) or self._live.helper.has_followed(path):
             return
         try:
             is_finished = path.stat().st_mtime < time() - _FINISHED_SECONDS
-            if not is_finished and (manifest := self._holdings.manifests.get(place.root)) is not None:
+            if not is_finished and (manifest := self._holdings.manifests.get(stored.root)) is not None:
                 self._live.helper.resume(path, fingerprint, manifest.hashes, manifest.chunk_size)
         except (OSError, ArtifactRefused, StoreError) as problem:
             log.info("the next snapshot of %s reads all of it: %s", path, problem)
@@ -144,13 +144,13 @@ class DatabaseReader:
         is gone too, the result is a sample that no database continues.
         """
         holdings = self._holdings
-        if (stored := holdings.index.read(partial(tables.sample, record=record))) is not None:
-            return stored
+        if (packed := holdings.index.read(partial(tables.sample, record=record))) is not None:
+            return packed
         if record.metadata.get("games_total") == 0 or record.is_jsonl:
             return b""
-        for place in holdings.table.places(record.root):
+        for stored in holdings.table.stored_files(record.root):
             # A delta cannot be opened. Its base is an earlier version with mostly the same pages.
-            for whole in holdings.table.places(place.base or place.root):
+            for whole in holdings.table.stored_files(stored.base or stored.root):
                 if whole.own is None:
                     with contextlib.suppress(StoreError):
                         sample = self._live.helper.sample(whole.path)
@@ -158,18 +158,18 @@ class DatabaseReader:
                         return sample
         return Sample().pack()
 
-    def _sampled_again(self, record: Record, stored: bytes) -> bytes:
+    def _sampled_again(self, record: Record, old_sample: bytes) -> bytes:
         """Replace an older release's sample, which shows fewer deletions, if we have a full copy."""
-        for place in self._holdings.table.places(record.root):
-            if place.own is None and place.kind is not PlaceKind.USER:
+        for stored in self._holdings.table.stored_files(record.root):
+            if stored.own is None and stored.kind is not StoredFileKind.USER:
                 with contextlib.suppress(StoreError, ArtifactRefused):
-                    sample = Sample.unpack(self._live.helper.examine(place.path))
-                    file = Sample.unpack(stored).file
+                    sample = Sample.unpack(self._live.helper.examine(stored.path))
+                    file = Sample.unpack(old_sample).file
                     for table in (sample, *(sample.tables or sample.others)):
                         table.file = file
                     self._holdings.index.call(partial(tables.put_sample, record=record, sample=sample.pack()))
                     return sample.pack()
-        return stored
+        return old_sample
 
 
 def _settled_state(path: Path) -> Signature | None:

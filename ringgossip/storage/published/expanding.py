@@ -10,7 +10,7 @@ from ringgossip.content.record import (
 from ringgossip.storage.files.disk import (
     ChunkChanged,
 )
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.unsigned import Unsigned, clear
 from ringgossip.storage.snapshots.keeping import LiveDatabases
@@ -41,12 +41,12 @@ class Expander:
     def expand_delta(self, record: Record, wanted: Callable[[], bool]) -> None:
         """Replace a version's delta file by a full file; give up once `wanted()` returns False."""
         changes = self._holdings.table.version(record)
-        if changes is None or changes.kind is not PlaceKind.CHANGES:
+        if changes is None or changes.kind is not StoredFileKind.CHANGES:
             return
         whole = self._live.copy(changes, lambda: wanted() and self._holdings.table.version(record) is changes)
         self.swap(changes, whole)
 
-    def swap(self, old: Place, new: Place | None) -> None:
+    def swap(self, old: StoredFile, new: StoredFile | None) -> None:
         """Replace a snapshot by the result of `LiveDatabases.copy`."""
         if new is None:
             return

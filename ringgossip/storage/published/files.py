@@ -28,7 +28,7 @@ from ringgossip.storage.files.disk import (
 )
 from ringgossip.storage.files.hashing import Hashing, hash_file
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.fresh import mark_fresh
 from ringgossip.storage.published.opening import open_source, unreadable
@@ -65,24 +65,24 @@ class FileReader:
         try:
             last = self._rows.last(rules, path)
             if last is not None and last.signature == before.pack():
-                place = self._unsigned.find_and_reserve(last.root, path, before)
-                if place is not None:
+                stored = self._unsigned.find_and_reserve(last.root, path, before)
+                if stored is not None:
                     handle.close()
-                    return SourceRead(place, last, known=True)
+                    return SourceRead(stored, last, known=True)
             is_settled = before.is_settled(time.time_ns())
             is_being_written = has_writer(path)
             if is_being_written and reading.finished not in (None, (before.size, before.mtime)):
                 raise Unfinished(f"{path} is being saved again")
             evidence = Evidence.TIMES if is_being_written else Evidence.HASHES
-            place, inspection = self._hash(rules, path, fd, handle, before, progress)
+            stored, inspection = self._hash(rules, path, fd, handle, before, progress)
             if is_settled and is_being_written is False:
-                mark_fresh(place)
-            row = self._rows.remember(rules, path, to_store(before, evidence), place, inspection)
+                mark_fresh(stored)
+            row = self._rows.remember(rules, path, to_store(before, evidence), stored, inspection)
             # Detect an overwrite from the index row. The holdings may lack the old version already: it is
             # dropped when a peer's download notices the overwrite.
             same_inode = last is not None and Signature.unpack(last.signature).inode == before.inode
             overwritten = same_inode and last is not None and last.root != row.root
-            return SourceRead(place, row, evidence, overwritten=overwritten)
+            return SourceRead(stored, row, evidence, overwritten=overwritten)
         except OSError as problem:
             handle.close()
             raise unreadable(path, problem) from None
@@ -102,11 +102,11 @@ class FileReader:
                 after = Signature.of(os.fstat(source))
                 if not (after.same_file(before) or after.has_grown_from(before)):
                     raise Unfinished(f"{path} was begun again")
-                place = self.adopt(temporary, copy.fileno(), before.size, rules.chunk_size)
+                stored = self.adopt(temporary, copy.fileno(), before.size, rules.chunk_size)
         finally:
             os.close(source)
             remove(temporary)
-        return SourceRead(place, self._rows.remember(rules, path, before.pack(), place, Inspection()))
+        return SourceRead(stored, self._rows.remember(rules, path, before.pack(), stored, Inspection()))
 
     def read_link(self, rules: Kind, path: Path, folder: str) -> SourceRead:
         """Publish a symlink to a folder, as a file that names it."""
@@ -114,12 +114,12 @@ class FileReader:
         temporary = self.temporary_path()
         try:
             with temporary.open("x+b", buffering=0) as file:
-                place = self.adopt(temporary, file.fileno(), file.write(folder.encode()), rules.chunk_size)
+                stored = self.adopt(temporary, file.fileno(), file.write(folder.encode()), rules.chunk_size)
         finally:
             remove(temporary)
-        return SourceRead(place, self._rows.remember(rules, path, before.pack(), place, Inspection()))
+        return SourceRead(stored, self._rows.remember(rules, path, before.pack(), stored, Inspection()))
 
-    def adopt(self, temporary: Path, fd: int, size: int, chunk_size: int) -> Place:
+    def adopt(self, temporary: Path, fd: int, size: int, chunk_size: int) -> StoredFile:
         """Hash a file that we have written at a `temporary_path`, and keep it as our copy."""
         manifest = Manifest(size, chunk_size, hash_file(partial(read_at, fd), size, chunk_size))
         self._holdings.manifests.store(manifest)
@@ -133,7 +133,7 @@ class FileReader:
         handle: Handle[int],
         before: Signature,
         progress: Progress | None,
-    ) -> tuple[Place, Inspection]:
+    ) -> tuple[StoredFile, Inspection]:
         cloned = self._clone(fd, before.size)
         try:
             readable = fd if cloned is None else cloned[1]
@@ -158,14 +158,14 @@ class FileReader:
                 remove(cloned[0])
             raise
         if cloned is None:
-            place = Place(PlaceKind.USER, path, before, manifest.root, rules.chunk_size)
+            stored = StoredFile(StoredFileKind.USER, path, before, manifest.root, rules.chunk_size)
             # The open descriptor keeps this version readable even if the user renames a file over it.
-            self._holdings.files.put(place, handle)
-            self._unsigned.refresh(place)
+            self._holdings.files.put(stored, handle)
+            self._unsigned.refresh(stored)
         else:
             handle.close()
-            place = self._keep_clone(cloned, manifest)
-        return place, inspection
+            stored = self._keep_clone(cloned, manifest)
+        return stored, inspection
 
     def _clone(self, fd: int, size: int) -> tuple[Path, int] | None:
         """Reflink the user's file; return (path, descriptor), or None if the file system cannot."""
@@ -189,7 +189,7 @@ class FileReader:
         remove(path)
         return None
 
-    def _keep_clone(self, cloned: tuple[Path, int], manifest: Manifest) -> Place:
+    def _keep_clone(self, cloned: tuple[Path, int], manifest: Manifest) -> StoredFile:
         temporary, fd = cloned
         path = self._holdings.layout.published / f"{manifest.root.hex()}.{temporary.stem}"
         try:
@@ -202,4 +202,4 @@ class FileReader:
             raise store_error(problem, f"{path} cannot be kept") from None
         finally:
             os.close(fd)
-        return Place(PlaceKind.CLONE, path, signature, manifest.root, manifest.chunk_size)
+        return StoredFile(StoredFileKind.CLONE, path, signature, manifest.root, manifest.chunk_size)

@@ -23,7 +23,7 @@ from ringgossip.storage.files.folders import (
     list_folder,
 )
 from ringgossip.storage.files.hashing import Hashing
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
@@ -49,9 +49,9 @@ class FolderReader:
             listing, signatures = list_folder(top, rules.chunk_size)
             before = combine_signatures(top, listing, signatures)
             known = self._rows.known(rules, top, before.pack())
-            place = None if known is None else self._unsigned.find_and_reserve(known.root, top, before)
-            if known is not None and place is not None:
-                return SourceRead(place, known, known=True)
+            stored = None if known is None else self._unsigned.find_and_reserve(known.root, top, before)
+            if known is not None and stored is not None:
+                return SourceRead(stored, known, known=True)
             unchanged, overwritten = self._unchanged(rules, top, listing, signatures)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             with contextlib.closing(FolderFiles(top, listing)) as files:
@@ -69,13 +69,15 @@ class FolderReader:
             raise ArtifactRefused(f"{top} is not a folder, but the name given ends in /") from None
         except OSError as problem:
             raise unreadable(Path(problem.filename or top), problem) from None
-        place = Place(PlaceKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing)
+        stored = StoredFile(
+            StoredFileKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing
+        )
         with contextlib.suppress(StoreError):
             # Open the files now, so that this version survives their deletion.
-            self._holdings.files.get(place)
-        self._unsigned.refresh(place)
-        row = self._rows.remember(rules, top, before.pack(), place, inspection)
-        return SourceRead(place, row, overwritten=overwritten)
+            self._holdings.files.get(stored)
+        self._unsigned.refresh(stored)
+        row = self._rows.remember(rules, top, before.pack(), stored, inspection)
+        return SourceRead(stored, row, overwritten=overwritten)
 
     def _unchanged(
         self, rules: Kind, top: Path, listing: Listing, signatures: list[Signature]
@@ -95,7 +97,7 @@ class FolderReader:
         there = dict(zip(_files(older), Signature.unpack_all(row[1]), strict=False))
         now = dict(zip(_files(listing), signatures, strict=True))
         chunks = {older.entries[file].path: (first, count) for file, first, count in older.whole_chunks()}
-        both = {path: place for path, place in chunks.items() if path in now and path in there}
+        both = {path: stored for path, stored in chunks.items() if path in now and path in there}
         unchanged = {
             path: manifest.hashes[first * HASH_BYTES : (first + count) * HASH_BYTES]
             for path, (first, count) in both.items()

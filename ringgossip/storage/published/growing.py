@@ -51,15 +51,15 @@ class GrowingReader:
             source = reader(path, fd=fd, found=found, chunk_size=rules.chunk_size, last=previous, how=reading)
             evidence = Evidence.SAMPLES if source.is_sampled else evidence
             state = to_store(found, evidence)
-            place = (
+            stored = (
                 self._unsigned.find_and_reserve(before.root, path, None)
                 if before and source.has_no_new_line
                 else None
             )
-            if before and place:
+            if before and stored:
                 if state != before.signature:
-                    self._rows.remember(rules, path, state, place, Inspection(before.facts))
-                return SourceRead(place, before, evidence, known=True)
+                    self._rows.remember(rules, path, state, stored, Inspection(before.facts))
+                return SourceRead(stored, before, evidence, known=True)
             if progress is not None:
                 progress("snapshot", 0, source.size)
             snapshot = self._live.take(
@@ -74,7 +74,7 @@ class GrowingReader:
             )
         finally:
             os.close(fd)
-        place = self._unsigned.keep_snapshot(snapshot, path, root, progress)
-        row = self._rows.remember(rules, path, state, place, Inspection(source.facts(place.root)))
+        stored = self._unsigned.keep_snapshot(snapshot, path, root, progress)
+        row = self._rows.remember(rules, path, state, stored, Inspection(source.facts(stored.root)))
         taken = snapshot.taken
-        return SourceRead(place, row, evidence, seconds=taken.seconds, cost=taken.cost, full_pass=True)
+        return SourceRead(stored, row, evidence, seconds=taken.seconds, cost=taken.cost, full_pass=True)

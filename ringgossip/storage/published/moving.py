@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.record import Record
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.sources import Sources
@@ -19,7 +19,7 @@ def move_source(
     old = holdings.table.version(record)
     if old is None or old.path != copy or old.size != signature.size:
         return
-    new = Place(PlaceKind.USER, path, signature, old.root, old.chunk_size, listing=old.listing)
+    new = StoredFile(StoredFileKind.USER, path, signature, old.root, old.chunk_size, listing=old.listing)
     try:
         is_unchanged = new.inspect()[0] == signature
     except OSError:
@@ -37,13 +37,15 @@ def move_source(
 
 def release_sources(holdings: Holdings, kind: str, paths: Set[Path]) -> Set[Path]:
     """Close and forget those of these files that serve no version, and return them for their deletion."""
-    places = [
-        place for place in holdings.table.all_places() if place.kind is PlaceKind.USER and place.path in paths
+    stored_files = [
+        stored
+        for stored in holdings.table.all_files()
+        if stored.kind is StoredFileKind.USER and stored.path in paths
     ]
-    unused = paths - {place.path for place in places if place.records}
-    for place in places:
-        if place.path in unused:  # It is only a delta base.
-            holdings.files.reopen(place)
+    unused = paths - {stored.path for stored in stored_files if stored.records}
+    for stored in stored_files:
+        if stored.path in unused:  # It is only a delta base.
+            holdings.files.reopen(stored)
     if unused:  # This also waits for the rows of `move_source`.
         holdings.copies.tidy(partial(tables.drop_sources, kind=kind, paths=list(map(str, unused))))
     return unused

@@ -9,7 +9,7 @@ from ringgossip.content.record import (
     Scalar,
 )
 from ringgossip.folders.sharing.reading import Evidence
-from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.index.tables import SourceRow
 
 Progress = Callable[[str, int, int], None]  # phase, done, total
@@ -36,7 +36,7 @@ class Prepared:
     # An SQLite database that does not continue the one that this data folder last published under this name.
     begun_again: bool = False
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
-    parts: bytes = b""  # see `Life.parts`; the publisher adds them
+    parts: bytes = b""  # see `VersionAttributes.parts`; the publisher adds them
     file_names: bytes = b""  # likewise
     evidence: Evidence = Evidence.HASHES
     deletion: Deletion = NO_DELETION
@@ -45,7 +45,7 @@ class Prepared:
 class SourceRead(NamedTuple):
     """The result of reading a source. The fields from `writer_stall` on are those of `SnapshotTaken`."""
 
-    place: Place
+    stored: StoredFile
     row: SourceRow
     evidence: Evidence = Evidence.HASHES
     known: bool = False  # It was unchanged, and so was not read.

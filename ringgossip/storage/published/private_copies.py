@@ -26,7 +26,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import ChunkChanged, Signature, copy_range, sync_folder
 from ringgossip.storage.files.folders import copy_folder, folder_signature, remove_all
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
 
@@ -43,11 +43,11 @@ class PrivateCopies:
         self._space = space
         self._temporary_path = temporary_path
         self._queue: deque[tuple[Record, bool]] = deque(maxlen=_MAX_QUEUED)
-        self._of_closed: dict[Place, Place] = {}  # copy -> the source that we cannot keep open
+        self._of_closed: dict[StoredFile, StoredFile] = {}  # copy -> the source that we cannot keep open
 
-    def published(self, record: Record, source: Place, *, is_overwritten: bool) -> None:
+    def published(self, record: Record, source: StoredFile, *, is_overwritten: bool) -> None:
         """Queue a version of ours, if it needs a copy."""
-        is_new = record.life.published_at < record.life.modified_ns // 10**6 + _NEW_FOR
+        is_new = record.attrs.published_at < record.attrs.modified_ns // 10**6 + _NEW_FOR
         if is_overwritten or (source.blocks_removal and record.kind == "models" and is_new):
             self._queue.append((record, is_overwritten))
 
@@ -56,7 +56,7 @@ class PrivateCopies:
         while self._queue:
             record, is_overwritten = self._queue.pop()
             source = self._holdings.table.version(record)
-            if source is None or source.kind is not PlaceKind.USER:
+            if source is None or source.kind is not StoredFileKind.USER:
                 continue
             if is_overwritten:
                 self._make(record, source, outlasts_restart=True)
@@ -69,7 +69,7 @@ class PrivateCopies:
     def rescue(self, record: Record) -> None:
         """Move a deleted file's version from our descriptor to a copy, if that fits. Blocks."""
         source = self._holdings.table.version(record)
-        if source is None or source.kind is not PlaceKind.USER or record.is_folder:
+        if source is None or source.kind is not StoredFileKind.USER or record.is_folder:
             return
         if self._space.allows_reserve(source.size) and self._make(record, source) is not None:
             with contextlib.suppress(ChunkChanged):  # The copy takes over.
@@ -82,27 +82,27 @@ class PrivateCopies:
         """
         holdings = self._holdings
         with contextlib.suppress(OSError, StoreError):
-            place = holdings.table.version(record)
-            if place is not None and place.kind is PlaceKind.USER:
-                place = self._hand_over(record, place)
-            if place is not None and place.kind is not PlaceKind.USER:
-                with place.path.open("rb") as file:
+            stored = holdings.table.version(record)
+            if stored is not None and stored.kind is StoredFileKind.USER:
+                stored = self._hand_over(record, stored)
+            if stored is not None and stored.kind is not StoredFileKind.USER:
+                with stored.path.open("rb") as file:
                     sync_file(file.fileno())
-                sync_folder(place.path.parent)
-                holdings.reader.verify(place)  # For a new copy, this also waits for its row.
-                return not (place.unsure or place.forgotten)
+                sync_folder(stored.path.parent)
+                holdings.reader.verify(stored)  # For a new copy, this also waits for its row.
+                return not (stored.unsure or stored.forgotten)
         return False
 
-    def _hand_over(self, record: Record, source: Place) -> Place | None:
-        places = self._holdings.table.places(record.root)
-        has_copy = any(place.kind is PlaceKind.CLONE and not place.records for place in places)
+    def _hand_over(self, record: Record, source: StoredFile) -> StoredFile | None:
+        stored_files = self._holdings.table.stored_files(record.root)
+        has_copy = any(stored.kind is StoredFileKind.CLONE and not stored.records for stored in stored_files)
         # The delivery that follows needs as much room again.
         if has_copy or (self._space.room() >= 2 * source.size and self._make(record, source)):
             with contextlib.suppress(ChunkChanged):
                 self._holdings.damage.lose(source, f"{source.path} is being replaced")
         return self._holdings.table.version(record)
 
-    def unread(self) -> list[Place]:
+    def unread(self) -> list[StoredFile]:
         """Return the copies that have no reader, and whose source can serve the version. Blocks."""
         found = []
         for copy, source in list(self._of_closed.items()):
@@ -112,7 +112,9 @@ class PrivateCopies:
                 found.append(copy)
         return found
 
-    def _make(self, record: Record, source: Place, *, outlasts_restart: bool = False) -> Place | None:
+    def _make(
+        self, record: Record, source: StoredFile, *, outlasts_restart: bool = False
+    ) -> StoredFile | None:
         """Copy a source and register the copy, unless the source changes meanwhile."""
         temporary = self._temporary_path()
         if outlasts_restart:
@@ -133,7 +135,7 @@ class PrivateCopies:
             remove_all(path)
         return None
 
-    def _copy_file(self, source: Place, temporary: Path, path: Path) -> Signature | None:
+    def _copy_file(self, source: StoredFile, temporary: Path, path: Path) -> Signature | None:
         with self._holdings.files.get(source) as fd, temporary.open("xb") as target:
             assert isinstance(fd, int)
             copy_range(fd, 0, source.size, target.fileno(), 0)
@@ -142,15 +144,17 @@ class PrivateCopies:
         return Signature.of(temporary.rename(path).lstat())
 
 
-def restore_private_copies(holdings: Holdings, places: Collection[Place]) -> None:
-    """At a start, register the copies of those `places` that their program overwrites. Blocks.
+def restore_private_copies(holdings: Holdings, stored_files: Collection[StoredFile]) -> None:
+    """At a start, register the copies of those `stored_files` that their program overwrites. Blocks.
 
     Otherwise the next `torch.save` would destroy its own delta base. A copy has no row in the index; its name
     begins with its root. It was never synced, so each chunk is hashed before it is used.
     """
     by_root = {path.name.partition("-")[0]: path for path in holdings.layout.published.glob("*-*")}
-    indexed = {place.path for place in places if place.kind is PlaceKind.CLONE}
-    for source in (place for place in places if place.kind is PlaceKind.USER and place.records):
+    indexed = {stored.path for stored in stored_files if stored.kind is StoredFileKind.CLONE}
+    for source in (
+        stored for stored in stored_files if stored.kind is StoredFileKind.USER and stored.records
+    ):
         path = by_root.pop(source.root.hex(), None)
         if path is None or path in indexed:
             continue
@@ -162,18 +166,20 @@ def restore_private_copies(holdings: Holdings, places: Collection[Place]) -> Non
                 holdings.table.add_copy(source.records[-1], copy)
 
 
-def _place_of_copy(source: Place, path: Path, signature: Signature) -> Place:
-    place = Place(PlaceKind.CLONE, path, signature, source.root, source.chunk_size, listing=source.listing)
-    return place.unverified()
+def _place_of_copy(source: StoredFile, path: Path, signature: Signature) -> StoredFile:
+    stored = StoredFile(
+        StoredFileKind.CLONE, path, signature, source.root, source.chunk_size, listing=source.listing
+    )
+    return stored.unverified()
 
 
-def _copy_folder(source: Place, listing: Listing, path: Path) -> Signature | None:
+def _copy_folder(source: StoredFile, listing: Listing, path: Path) -> Signature | None:
     copy_folder(source.path, path, listing)
     is_unchanged = folder_signature(source.path, listing) == source.signature
     return folder_signature(path, listing) if is_unchanged else None
 
 
-def _is_intact(source: Place) -> bool:
+def _is_intact(source: StoredFile) -> bool:
     with contextlib.suppress(OSError):
         return source.is_unmodified(None)
     return False

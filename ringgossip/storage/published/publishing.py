@@ -27,8 +27,8 @@ from ringgossip.storage.files.disk import (
     Steps,
     store_error,
 )
-from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.files.sqlite_files import is_database_file
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.tables import SourceRow
@@ -104,17 +104,17 @@ class Publishing:
         finally:
             self._unsigned.end_reading()
         for waiting in displaced:
-            self._unsigned.release(waiting.place)
-        place = taken.place
+            self._unsigned.release(waiting.stored)
+        stored = taken.stored
         # A caller may pass on the metadata of JSON Lines, whose epoch would make a database look like them.
         stated = without_epoch(metadata) if is_jsonl_metadata(kind, metadata) else metadata
-        files = tuple(_times_and_sizes(path, reading, place, taken.evidence is Evidence.SNAPSHOT))
+        files = tuple(_times_and_sizes(path, reading, stored, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
             kind=kind,
             name=name,
-            size=place.size,
-            chunk_size=place.chunk_size,
-            root=place.root,
+            size=stored.size,
+            chunk_size=stored.chunk_size,
+            root=stored.root,
             metadata=with_facts(stated, taken.row.facts),
             source=str(path),
             warnings=(*taken.row.warnings, *_stall_note(taken.writer_stall)),
@@ -126,13 +126,13 @@ class Publishing:
             modified_ns=min(max([0, *(mtime for mtime, _ in files)]), 2**63 - 1),
             begun_again=taken.begun_again,
             deletion=taken.deletion,
-            files=() if place.listing is None else files,
+            files=() if stored.listing is None else files,
             evidence=taken.evidence,
         )
 
     def sync(self, batch: Iterable[Prepared]) -> None:
         """Sync the snapshots that were prepared with `Reading.in_batch`. Raises `StoreError`."""
-        self._live.sync(waiting.place for waiting in filter(None, map(self._unsigned.waiting_for, batch)))
+        self._live.sync(waiting.stored for waiting in filter(None, map(self._unsigned.waiting_for, batch)))
 
     def take_over(self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar]) -> Prepared:
         """Like `prepare`, for a finished database that this peer has written; the file becomes our copy.
@@ -144,12 +144,12 @@ class Publishing:
             facts = dict(inspection_of(count_games(database)).facts)
         with path.open("r+b", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
-            place = self._files.adopt(path, file.fileno(), size, chunk_size)
+            stored = self._files.adopt(path, file.fileno(), size, chunk_size)
         for waiting in self._unsigned.retain(
-            kind, name, "", SourceRead(place, SourceRow(b"", place.root, facts, ()))
+            kind, name, "", SourceRead(stored, SourceRow(b"", stored.root, facts, ()))
         ):
-            self._unsigned.release(waiting.place)
-        return Prepared(kind, name, size, chunk_size, place.root, with_facts(metadata, facts), source="")
+            self._unsigned.release(waiting.stored)
+        return Prepared(kind, name, size, chunk_size, stored.root, with_facts(metadata, facts), source="")
 
     def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:
         """Return whether a file is read as an SQLite database, instead of byte by byte."""
@@ -180,26 +180,26 @@ class Publishing:
     def persist(self, record: Record, keep_predecessor: bool) -> Steps[Path | None]:
         """Durably write our own record, and its holding if we have a copy; return the copy's path."""
         waiting = self._unsigned.waiting_for(record)
-        place = waiting.place if waiting is not None else None
-        if place is None:
+        stored = waiting.stored if waiting is not None else None
+        if stored is None:
             # Only the metadata changed, or the version is republished after its history was lost.
             same = (held for held in self._holdings.table.versions(record.key) if held.root == record.root)
-            place = next(same, None)
-        if place is None:
+            stored = next(same, None)
+        if stored is None:
             committed = self._holdings.index.call(lambda database: tables.put_record(database, record))
             yield
             committed.result()
             return None
 
-        self._live.sync([place])  # It may have the content of a file whose batch is still being read.
-        changes = self._holdings.copies.changes_row(place)
+        self._live.sync([stored])  # It may have the content of a file whose batch is still being read.
+        changes = self._holdings.copies.changes_row(stored)
         kept = self._predecessor_to_keep(record, keep_predecessor)
 
         def work(database: sqlite3.Connection) -> None:
             if kept is not None:
                 tables.pin_holding(database, kept)
-            tables.put_holding(database, self._holdings.copies.row(record, place))
-            self._holdings.copies.put_overlay(database, place)
+            tables.put_holding(database, self._holdings.copies.row(record, stored))
+            self._holdings.copies.put_overlay(database, stored)
             if changes is not None:
                 tables.put_changes(database, changes)
             if waiting is not None:
@@ -209,19 +209,19 @@ class Publishing:
                 if waiting.sample:
                     tables.put_sample(database, record, waiting.sample)
 
-        if waiting is not None and place.own is None:
-            self._holdings.reader.keep_header(record, place.path)
+        if waiting is not None and stored.own is None:
+            self._holdings.reader.keep_header(record, stored.path)
         committed = self._holdings.index.call(work)
         yield
         committed.result()
         if kept is not None:
             self._holdings.table.keep_as_predecessor(kept)
-        self._holdings.table.link(record, place)
+        self._holdings.table.link(record, stored)
         if waiting is not None:
-            self.private_copies.published(record, place, is_overwritten=waiting.overwritten)
-        self._live.settled(place)
+            self.private_copies.published(record, stored, is_overwritten=waiting.overwritten)
+        self._live.settled(stored)
         self._unsigned.persisted(record)
-        return place.path if place.own is None else None
+        return stored.path if stored.own is None else None
 
     def _predecessor_to_keep(self, record: Record, is_requested: bool) -> Record | None:
         """Return the version before `record`, if our copy of it may have data that `record` lacks."""
@@ -229,7 +229,7 @@ class Publishing:
         if before is None:
             return None
         held = self._holdings.table.version(before)
-        if held is None or held.kind is PlaceKind.USER:
+        if held is None or held.kind is StoredFileKind.USER:
             return None  # We have no file of our own.
         return before if is_requested or descent(before, record).may_lack_data else None
 
@@ -249,13 +249,13 @@ def _stall_note(seconds: float) -> tuple[str, ...]:
     )
 
 
-def _times_and_sizes(path: Path, reading: Reading, place: Place, live: bool) -> list[tuple[int, int]]:
+def _times_and_sizes(path: Path, reading: Reading, stored: StoredFile, live: bool) -> list[tuple[int, int]]:
     """Return (mtime, size) of a source: of each file of a folder, or of a database and its WAL."""
     path = Path(reading.moved_to or path)
-    if place.listing is not None:
-        files = [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
-    elif place.kind is PlaceKind.USER:
-        return [(place.signature.mtime, place.size)]
+    if stored.listing is not None:
+        files = [f"{path}/{entry.path}" for entry in stored.listing.entries if entry.is_file]
+    elif stored.kind is StoredFileKind.USER:
+        return [(stored.signature.mtime, stored.size)]
     else:
         files = [str(path), reading.stray_wal or f"{path.resolve()}-wal"] if live else [str(path)]
     states = []

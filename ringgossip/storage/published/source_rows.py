@@ -10,7 +10,7 @@ from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import (
     Signature,
 )
-from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Pending
@@ -36,9 +36,11 @@ class SourceRows:
         row = self.last(rules, path)
         return row if row is not None and row.signature == signature else None
 
-    def remember(self, rules: Kind, path: Path, state: bytes, place: Place, found: Inspection) -> SourceRow:
+    def remember(
+        self, rules: Kind, path: Path, state: bytes, stored: StoredFile, found: Inspection
+    ) -> SourceRow:
         """Queue the row of a source that was just read, and return it."""
-        row = SourceRow(state, place.root, dict(found.facts), found.warnings)
+        row = SourceRow(state, stored.root, dict(found.facts), found.warnings)
         put = partial(tables.put_source, kind=rules.name, path=str(path), row=row)
         self._unwritten[str(path)] = self._holdings.index.call(put)
         return row

@@ -13,7 +13,7 @@ from typing import Final
 from ringgossip._base.clock import monotonic
 from ringgossip._base.passes import SMALL_BYTES, Rounds
 from ringgossip.content.record import Record
-from ringgossip.storage.files.places import PlaceKind
+from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 
@@ -37,8 +37,8 @@ class Sources:
         self._missing: dict[Record, float] = {}  # when each source was first found missing
         self._count_after_pruning = 0
         published = holdings.index.ask(tables.publications)
-        for place in holdings.table.all_places():
-            for record in place.records:
+        for stored in holdings.table.all_files():
+            for record in stored.records:
                 if record.store == store:
                     self.watch(record, published.get((record.kind, record.name)))
 
@@ -52,10 +52,14 @@ class Sources:
 
     def watch(self, record: Record, path: str | None) -> None:
         """Watch this source of a version that we hold."""
-        place = self._holdings.table.version(record)
-        if place is not None and place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) and path is not None:
+        stored = self._holdings.table.version(record)
+        if (
+            stored is not None
+            and stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+            and path is not None
+        ):
             with self._lock:
-                self._paths[record] = str(place.path) if place.kind is PlaceKind.USER else path
+                self._paths[record] = str(stored.path) if stored.kind is StoredFileKind.USER else path
 
     def sweep(self, files: int) -> list[Record]:
         """Check about `files` files; return the held versions whose source is deleted. Not reentrant."""
@@ -75,7 +79,7 @@ class Sources:
                 self._missing.pop(record, None)
                 continue
             missing_since = self._missing.setdefault(record, now)
-            last_uses = [place.used_as_base for place in table.places(record.root)]
+            last_uses = [stored.used_as_base for stored in table.stored_files(record.root)]
             if now < max([missing_since, *last_uses]) + GRACE_SECONDS:
                 continue
             if is_held:
@@ -111,10 +115,10 @@ class Sources:
 
     def _mark(self, record: Record, is_deleted: bool) -> None:
         """Note on the user's files that serve this version whether they are deleted."""
-        for place in self._holdings.table.places(record.root):
-            place.deleted = is_deleted and place.kind is PlaceKind.USER
-            if place.source is not None and record in place.records:
-                place.source.deleted = is_deleted
+        for stored in self._holdings.table.stored_files(record.root):
+            stored.deleted = is_deleted and stored.kind is StoredFileKind.USER
+            if stored.source is not None and record in stored.records:
+                stored.source.deleted = is_deleted
 
     def is_deleted(self, record: Record) -> bool:
         """Return whether the source of a version, or one of its files, is missing now."""
@@ -123,9 +127,9 @@ class Sources:
     def _files(self, record: Record) -> list[str]:
         """Return the source's path; for a folder of up to `_MAX_FILES` entries, the paths of its files."""
         path = self._paths.get(record)
-        for place in self._holdings.table.places(record.root):
-            if path is not None and place.listing is not None and len(place.listing.entries) <= _MAX_FILES:
-                return [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
+        for stored in self._holdings.table.stored_files(record.root):
+            if path is not None and stored.listing is not None and len(stored.listing.entries) <= _MAX_FILES:
+                return [f"{path}/{entry.path}" for entry in stored.listing.entries if entry.is_file]
         return [] if path is None else [path]
 
 

@@ -45,7 +45,7 @@ _CHECK_BYTES: Final = 8 << 20
 _STALE: Final = b"\xff" * HASH_BYTES  # The target's chunk must be written again.
 
 
-class Gathering:
+class DeltaWriter:
     """Copies the chunks that differ from `base` (a full snapshot's chunk hashes) into a sparse file.
 
     Without a base, the result is a full file. An `overlay` never is: it stores the chunks that the main file

@@ -49,7 +49,7 @@ from ringgossip.storage.files.disk import (
 )
 from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.files.openers import is_in_use, why_readers_are_unknown
-from ringgossip.storage.files.places import Place, PlaceKind, live_source
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.holdings.whole_copies import why_whole
@@ -75,7 +75,7 @@ class Snapshot:
     taken: SnapshotTaken
     manifest: Manifest
     path: Path
-    base: Place | None = None
+    base: StoredFile | None = None
     own: BitSet | None = None
     fresh: BitSet | None = None  # for a recycled file, the chunks that were hashed just now
     source: Path | None = None  # for an overlay, the user's file
@@ -97,7 +97,7 @@ class _Spare:
 class _Target:
     """What a snapshot is written over, and compared with."""
 
-    base: Place | None = None  # is held until `base_taken`
+    base: StoredFile | None = None  # is held until `base_taken`
     base_hashes: bytes = b""
     recycled: bytes | None = None  # the chunk hashes of a recycled file; None for a new one
 
@@ -123,8 +123,8 @@ class LiveDatabases:
         self.helper = helper
         self.changes_from = changes_from  # bytes; None stores every snapshot in full
         self.in_place = in_place  # Old snapshots may be overwritten, because no other machine reads them.
-        self._held_bases: dict[Place, Place] = {}  # unpublished delta -> its base
-        self._unsynced: set[Place] = set()  # unpublished snapshots that still need `sync`
+        self._held_bases: dict[StoredFile, StoredFile] = {}  # unpublished delta -> its base
+        self._unsynced: set[StoredFile] = set()  # unpublished snapshots that still need `sync`
         self._spares: OrderedDict[Path, _Spare] = OrderedDict()
         # For each thread that waits to recycle a full snapshot file, the token that marks that file.
         self._recycling: dict[int, bytes] = {}
@@ -170,12 +170,12 @@ class LiveDatabases:
         return self._take(last_resort, source, write, size, chunk_size, previous, still)
 
     def _is_tight(self, before: bytes, size: int) -> bool:
-        has_snapshot = any(place.source is None for place in self.holdings.table.places(before))
+        has_snapshot = any(stored.source is None for stored in self.holdings.table.stored_files(before))
         return self.space.is_tight(0 if has_snapshot else _RETURN_FACTOR * size)
 
     def _is_recent(self, root: bytes) -> bool:
         recently = (time() - PREVIOUS_SECONDS) * 1e9
-        return any(place.signature.mtime > recently for place in self.holdings.table.places(root))
+        return any(stored.signature.mtime > recently for stored in self.holdings.table.stored_files(root))
 
     def _take(
         self,
@@ -276,19 +276,19 @@ class LiveDatabases:
         if (last := manifests.get(before)) is None or last.chunk_size != chunk_size:
             return b""
         hashes = bytearray(last.hashes)
-        for place in (place for key in table.keys_of(before) for place in table.versions(key)):
-            if not place.predecessors and (older := manifests.get(place.root)) is not None:
+        for stored in (stored for key in table.keys_of(before) for stored in table.versions(key)):
+            if not stored.predecessors and (older := manifests.get(stored.root)) is not None:
                 for index in changed_chunks(last.hashes, older.hashes):
                     hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES] = b"\1" * HASH_BYTES
         return bytes(hashes)
 
-    def open_source(self, place: Place) -> None:
+    def open_source(self, stored: StoredFile) -> None:
         """Hold an overlay's source open, which was just found to have this content."""
-        if place.source is not None:
-            place.overwritten_at = math.inf
-            self.holdings.files.reopen(place.source)
+        if stored.source is not None:
+            stored.overwritten_at = math.inf
+            self.holdings.files.reopen(stored.source)
             with contextlib.suppress(OSError):  # The next read reports it.
-                self.holdings.files.get(place.source)
+                self.holdings.files.get(stored.source)
 
     def _can_recycle(self) -> bool:
         """Return whether there is space for two versions, and the kernel can detect their readers."""
@@ -305,10 +305,10 @@ class LiveDatabases:
         finally:
             del self._recycling[get_ident()]
 
-    def _base(self, before: bytes, chunk_size: int) -> tuple[Place, bytes]:
+    def _base(self, before: bytes, chunk_size: int) -> tuple[StoredFile, bytes]:
         """Return the delta base for the next snapshot, and its chunk hashes."""
-        for place in self.holdings.table.places(before):
-            root = place.base if place.kind is PlaceKind.CHANGES else before
+        for stored in self.holdings.table.stored_files(before):
+            root = stored.base if stored.kind is StoredFileKind.CHANGES else before
             base = None if root is None else self.holdings.reader.await_base(root)
             if base is None:
                 continue
@@ -318,41 +318,41 @@ class LiveDatabases:
             self.holdings.copies.base_taken(base)
         raise _NoEarlierFile
 
-    def keep(self, snapshot: Snapshot) -> Place:
+    def keep(self, snapshot: Snapshot) -> StoredFile:
         """Rename a snapshot to its final name; return its place, which has no versions yet."""
         manifest = snapshot.manifest
         base = snapshot.base
         is_dense = self.holdings.stores_densely and snapshot.own is not None
         try:
-            place = _named(snapshot.path, manifest, is_dense=is_dense, is_synced=snapshot.taken.is_synced)
+            stored = _named(snapshot.path, manifest, is_dense=is_dense, is_synced=snapshot.taken.is_synced)
         except StoreError:
             self._release(base)
             raise
         if not snapshot.taken.is_synced:
-            self._unsynced.add(place)
+            self._unsynced.add(stored)
         if snapshot.own is not None:
-            place.kind = PlaceKind.CHANGES
-            place.own = snapshot.own
+            stored.kind = StoredFileKind.CHANGES
+            stored.own = snapshot.own
         if base is not None:
-            place.base = base.root
-            self._held_bases[place] = base
+            stored.base = base.root
+            self._held_bases[stored] = base
         if snapshot.source is not None:
-            place.source = live_source(snapshot.source)
-            self.open_source(place)
+            stored.source = live_source(snapshot.source)
+            self.open_source(stored)
         # Recycled chunks are hashed before they are sent, or disk corruption would persist across versions.
-        place.verified = snapshot.fresh
-        return place
+        stored.verified = snapshot.fresh
+        return stored
 
-    def sync(self, places: Iterable[Place]) -> None:
+    def sync(self, stored_files: Iterable[StoredFile]) -> None:
         """Make those of these snapshots durable that were written in a batch. Raises `StoreError`."""
-        unsynced = [place for place in places if place in self._unsynced]
+        unsynced = [stored for stored in stored_files if stored in self._unsynced]
         if not unsynced:
             return
         folder = self.holdings.layout.snapshots
         group = GroupSync(folder, len(unsynced))
         try:
-            for place in unsynced:
-                with open_fd(place.path, os.O_RDONLY | os.O_CLOEXEC) as fd:
+            for stored in unsynced:
+                with open_fd(stored.path, os.O_RDONLY | os.O_CLOEXEC) as fd:
                     group.sync(fd)
             sync_folder(folder)
         except OSError as problem:
@@ -360,35 +360,39 @@ class LiveDatabases:
         self._unsynced.difference_update(unsynced)
 
     def copy(
-        self, place: Place, wanted: Callable[[], bool], source: Path | None = None, own: Iterable[int] = ()
-    ) -> Place | None:
+        self,
+        stored: StoredFile,
+        wanted: Callable[[], bool],
+        source: Path | None = None,
+        own: Iterable[int] = (),
+    ) -> StoredFile | None:
         """Write a snapshot to a new file; return None once `wanted()` is False.
 
         The file is full or, with `source`, an overlay of the chunks `own`.
         """
-        count = chunk_count(place.size, place.chunk_size)
+        count = chunk_count(stored.size, stored.chunk_size)
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
         is_dense = self.holdings.stores_densely and source is not None
         if source is None:
-            self.space.reserve(promised, place.size, temporary)
+            self.space.reserve(promised, stored.size, temporary)
         try:
             with temporary.open("xb", buffering=0) as file:
-                buffer = memoryview(bytearray(place.chunk_size))
+                buffer = memoryview(bytearray(stored.chunk_size))
                 output = prepare_target(
-                    file.fileno(), place.size, place.chunk_size, is_dense=is_dense, keeps_chunks=False
+                    file.fileno(), stored.size, stored.chunk_size, is_dense=is_dense, keeps_chunks=False
                 )
                 for index in range(count) if source is None else own:
                     if not wanted():
                         return None
-                    offset = index * place.chunk_size
-                    view = buffer[: place.size - offset]
-                    self.holdings.reader.read(place.root, index, view)
+                    offset = index * stored.chunk_size
+                    view = buffer[: stored.size - offset]
+                    self.holdings.reader.read(stored.root, index, view)
                     write_at(output, view, offset)
                 sync_file(file.fileno())
-            new = _named(temporary, place, is_dense=is_dense)
+            new = _named(temporary, stored, is_dense=is_dense)
             if source is not None:
-                new.kind = PlaceKind.CHANGES
+                new.kind = StoredFileKind.CHANGES
                 new.source = live_source(source)
                 new.own = _bits(count, own)
             return new
@@ -399,12 +403,12 @@ class LiveDatabases:
                 remove(temporary)
             self.space.release(promised)
 
-    def keep_base(self, place: Place) -> None:
+    def keep_base(self, stored: StoredFile) -> None:
         """Keep this delta's base until `settled` is called, even if no version uses the delta."""
-        if place.base is not None and place not in self._held_bases:
-            base = self.holdings.reader.await_base(place.base)
+        if stored.base is not None and stored not in self._held_bases:
+            base = self.holdings.reader.await_base(stored.base)
             if base is not None:
-                self._held_bases[place] = base
+                self._held_bases[stored] = base
 
     def forget(self, snapshot: Snapshot) -> None:
         """Give up a snapshot whose content we hold already.
@@ -430,38 +434,38 @@ class LiveDatabases:
     def _may_keep_delta(self, base: bytes) -> bool:
         return self.holdings.table.is_base(base) and self.space.is_plenty()
 
-    def _release(self, base: Place | None) -> None:
+    def _release(self, base: StoredFile | None) -> None:
         if base is not None:
             self.holdings.copies.base_taken(base)
             if not self.holdings.table.is_base(base.root):
                 self._drop_spares(base.root)
 
-    def _keep_spare(self, place: Place) -> bool:
+    def _keep_spare(self, stored: StoredFile) -> bool:
         """Keep an obsolete snapshot file for recycling; return False if it should be deleted.
 
         Successive deltas change much the same chunks. Also, deleting a file with thousands of extents can
         keep a disk mounted with `discard` busy: measured, 9 to 18 s for 150 MB.
         """
-        if place.kind is PlaceKind.CHANGES and place.base is not None:
-            base = place.base
+        if stored.kind is StoredFileKind.CHANGES and stored.base is not None:
+            base = stored.base
             if not self._may_keep_delta(base):
                 self._drop_spares(base)
                 return False
-            if place.is_dense != self.holdings.stores_densely:
+            if stored.is_dense != self.holdings.stores_densely:
                 return False  # It is from an earlier release, or from another disk.
-        elif place.kind is PlaceKind.SNAPSHOT and get_ident() in self._recycling:
+        elif stored.kind is StoredFileKind.SNAPSHOT and get_ident() in self._recycling:
             base = self._recycling[get_ident()]
         else:
             return False
-        path = place.path.with_name(f"{token_hex(8)}.tmp")
+        path = stored.path.with_name(f"{token_hex(8)}.tmp")
         try:
-            hashes = self._trusted_hashes(place)
-            size = place.path.lstat().st_size if place.is_dense else place.size
-            place.path.rename(path)
+            hashes = self._trusted_hashes(stored)
+            size = stored.path.lstat().st_size if stored.is_dense else stored.size
+            stored.path.rename(path)
         except (OSError, StoreError):
             return False
-        signature, until = place.signature._replace(size=size), monotonic() + IDLE_SECONDS
-        self._add_spare(path, _Spare(base, hashes, signature, until, is_delta=place.own is not None))
+        signature, until = stored.signature._replace(size=size), monotonic() + IDLE_SECONDS
+        self._add_spare(path, _Spare(base, hashes, signature, until, is_delta=stored.own is not None))
         return True
 
     def _add_spare(self, path: Path, spare: _Spare) -> None:
@@ -470,12 +474,12 @@ class LiveDatabases:
             with contextlib.suppress(OSError):
                 remove(self._spares.popitem(last=False)[0])
 
-    def _trusted_hashes(self, place: Place) -> bytes:
+    def _trusted_hashes(self, stored: StoredFile) -> bytes:
         """Return a file's chunk hashes; empty if it may have been modified."""
-        manifest = None if place.unsure else self.holdings.manifests.get(place.root)
+        manifest = None if stored.unsure else self.holdings.manifests.get(stored.root)
         if manifest is None:
             return b""
-        if place.own is None and not _has_first_chunk(place.path, manifest):
+        if stored.own is None and not _has_first_chunk(stored.path, manifest):
             return b""  # A reader switched the file to WAL mode.
         return manifest.hashes
 
@@ -513,10 +517,10 @@ class LiveDatabases:
             remove(old_path)
         return None
 
-    def settled(self, place: Place) -> None:
+    def settled(self, stored: StoredFile) -> None:
         """Release the temporary hold on a delta's base, after the delta was published or abandoned."""
-        self._unsynced.discard(place)
-        self._release(self._held_bases.pop(place, None))
+        self._unsynced.discard(stored)
+        self._release(self._held_bases.pop(stored, None))
 
 
 def _describe(
@@ -533,7 +537,9 @@ def _describe(
     return Snapshot(taken, manifest, path, fresh=fresh)
 
 
-def _named(temporary: Path, content: Manifest | Place, *, is_dense: bool, is_synced: bool = True) -> Place:
+def _named(
+    temporary: Path, content: Manifest | StoredFile, *, is_dense: bool, is_synced: bool = True
+) -> StoredFile:
     """Rename a snapshot to its final name; on failure, delete it and raise `StoreError`."""
     path = temporary.with_name(f"{content.root.hex()}.{temporary.stem}{DENSE_SUFFIX if is_dense else '.db'}")
     try:
@@ -542,7 +548,7 @@ def _named(temporary: Path, content: Manifest | Place, *, is_dense: bool, is_syn
             sync_folder(path.parent)
         found = Signature.of(path.lstat())
         signature = found._replace(size=content.size) if is_dense else found
-        return Place(PlaceKind.SNAPSHOT, path, signature, content.root, content.chunk_size)
+        return StoredFile(StoredFileKind.SNAPSHOT, path, signature, content.root, content.chunk_size)
     except OSError as problem:
         for left in (temporary, path):
             with contextlib.suppress(OSError):

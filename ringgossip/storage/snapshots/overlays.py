@@ -24,7 +24,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import free_bytes, read_at
-from ringgossip.storage.files.places import Place, PlaceKind, live_source
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.snapshots.changes import MAX_SHARE
@@ -50,18 +50,18 @@ class Overlays:
         self._tried: dict[Path, float] = {}
         self._had_overlay: dict[Path, None] = {}
 
-    def survey(self) -> dict[Record, Place]:
+    def survey(self) -> dict[Record, StoredFile]:
         """Return the versions that are overlays, or large enough to become one."""
         found = {
-            record: place
-            for place in self.holdings.table.large_places()
-            if place.kind in (PlaceKind.SNAPSHOT, PlaceKind.CHANGES)
-            if place.source is not None or (place.is_database and place.size >= threshold(SHED_FROM))
-            for record in list(place.records)
+            record: stored
+            for stored in self.holdings.table.large_files()
+            if stored.kind in (StoredFileKind.SNAPSHOT, StoredFileKind.CHANGES)
+            if stored.source is not None or (stored.is_database and stored.size >= threshold(SHED_FROM))
+            for record in list(stored.records)
         }
-        for place in found.values():
-            if place.source is not None:
-                put_newest(self._had_overlay, place.source.path, None, _MAX_REMEMBERED)
+        for stored in found.values():
+            if stored.source is not None:
+                put_newest(self._had_overlay, stored.source.path, None, _MAX_REMEMBERED)
         return found
 
     def allow(self, key: ArtifactKey) -> None:
@@ -104,13 +104,13 @@ class Overlays:
             with contextlib.suppress(StoreError):  # The version then has no path, like any delta.
                 self._expander.expand_delta(record, lambda: True)
 
-    def _differing(self, place: Place, source: Path, wanted: Callable[[], bool]) -> list[int]:
-        if (manifest := self.holdings.manifests.get(place.root)) is None:
-            raise StoreError(f"the manifest of {place.path} is gone")
-        buffer = memoryview(bytearray(place.chunk_size))
+    def _differing(self, stored: StoredFile, source: Path, wanted: Callable[[], bool]) -> list[int]:
+        if (manifest := self.holdings.manifests.get(stored.root)) is None:
+            raise StoreError(f"the manifest of {stored.path} is gone")
+        buffer = memoryview(bytearray(stored.chunk_size))
         hashes = bytearray()
         with contextlib.closing(live_source(source).open()) as handle, handle as fd:
-            for offset in range(0, place.size, place.chunk_size):
+            for offset in range(0, stored.size, stored.chunk_size):
                 if wanted():
-                    hashes += hash_bytes(buffer[: read_at(fd, buffer[: place.size - offset], offset)])
+                    hashes += hash_bytes(buffer[: read_at(fd, buffer[: stored.size - offset], offset)])
         return changed_chunks(manifest.hashes, bytes(hashes))

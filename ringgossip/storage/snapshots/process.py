@@ -43,7 +43,7 @@ from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, read_at, store_error, sync_data
 from ringgossip.storage.files.hashing import Hashing
 from ringgossip.storage.files.private_folders import PrivateFolder, stated
-from ringgossip.storage.snapshots.changes import Gathering
+from ringgossip.storage.snapshots.changes import DeltaWriter
 from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, forget, start_follower
@@ -191,10 +191,10 @@ def take_snapshot(
 
     # SQLite's integrity check needs a full file, so a small database is copied in full if that is allowed.
     is_large = path.stat().st_size > check_up_to
-    gathering = None
+    delta_writer = None
     if not stray_wal and (is_large or base or there or overlay or room is not None):
         before = known.hashes if known.chunk_size == chunk_size else b""
-        gathering = Gathering(
+        delta_writer = DeltaWriter(
             base=base,
             chunk_size=chunk_size,
             examine=examiner.examine,
@@ -216,10 +216,17 @@ def take_snapshot(
     try:
         with _synced(target):
             copied = copy_database(
-                path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index, stray_wal
+                path,
+                target,
+                max_stall,
+                lock_timeout,
+                delta_writer,
+                known.tracker,
+                known.open_index,
+                stray_wal,
             )
-            if gathering is not None and copied.gathered:
-                written = _finish_gathered(known, target, gathering, check_up_to, overlay)
+            if delta_writer is not None and copied.gathered:
+                written = _finish_gathered(known, target, delta_writer, check_up_to, overlay)
             else:
                 written = _finish_copy(known, target, chunk_size, check_up_to, examiner)
                 if written.check_note == TOO_LARGE:
@@ -258,21 +265,21 @@ def take_snapshot(
 
 
 def _finish_gathered(
-    known: Followed, target: Path, gathering: Gathering, check_up_to: int, overlay: bool
+    known: Followed, target: Path, delta_writer: DeltaWriter, check_up_to: int, overlay: bool
 ) -> _Written:
-    if not gathering.whole or gathering.size > check_up_to:
+    if not delta_writer.whole or delta_writer.size > check_up_to:
         note = TOO_LARGE
-    elif gathering.full_pass or known.is_check_due():
+    elif delta_writer.full_pass or known.is_check_due():
         note = _check_and_pace(known, target)
     else:
         note = "ok"
     return _Written(
-        size=gathering.size,
-        hashes=bytes(gathering.hashes),
+        size=delta_writer.size,
+        hashes=bytes(delta_writer.hashes),
         check_note=note,
-        full_pass=gathering.full_pass,
-        only_changes=not gathering.whole,
-        overlay=sorted(gathering.stored) if overlay else None,
+        full_pass=delta_writer.full_pass,
+        only_changes=not delta_writer.whole,
+        overlay=sorted(delta_writer.stored) if overlay else None,
     )
 
 

@@ -56,7 +56,7 @@ from ringgossip.storage.files.disk import (
     store_error,
 )
 from ringgossip.storage.snapshots import wal
-from ringgossip.storage.snapshots.changes import Gathering
+from ringgossip.storage.snapshots.changes import DeltaWriter
 from ringgossip.storage.snapshots.coarse_times import MAX_COMPARED_BYTES, content_hash, seconds_in_doubt
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.snapshots.journal import open_transaction
@@ -92,7 +92,7 @@ STEP_BYTES: Final = 1 << 20
 _CHECKPOINT_SECONDS: Final = 0.5  # how long to wait for the first event of a checkpoint, or for its end
 
 
-class Again(Exception):
+class RetryLater(Exception):
     """The database cannot be copied right now. The message continues a sentence that starts with its path."""
 
 
@@ -180,7 +180,7 @@ def fingerprint(source: Path) -> bytes:
         parts += [header[24:28], header[92:96]]
         if seconds_in_doubt(Signature.of(found)):  # A checkpoint may change neither the size nor the header.
             parts.append(os.urandom(16))
-    except (OSError, Again) as problem:
+    except (OSError, RetryLater) as problem:
         raise ArtifactRefused(f"{source} cannot be read: {getattr(problem, 'strerror', problem)}") from None
     # Ignore the journals' ctime: SQLite running as root changes it even when it only reads.
     for suffix, length in (("-wal", wal.HEADER_BYTES), ("-shm", wal.INDEX_HEADER_BYTES)):
@@ -202,14 +202,14 @@ def copy_database(
     destination: Path,
     max_stall: float,
     lock_timeout: float,
-    gathering: Gathering | None = None,
+    delta_writer: DeltaWriter | None = None,
     tracker: WalTracker | None = None,
     open_index: Callable[[], int] | None = None,
     stray_wal: str = "",
 ) -> Copied:
     """Fill `destination` with one committed state of `source`, a path from `real_path`.
 
-    With `gathering`, copy only the changed chunks where possible. `open_index` opens the `-shm`.
+    With `delta_writer`, copy only the changed chunks where possible. `open_index` opens the `-shm`.
     A full copy takes a `stray_wal` instead of the WAL beside `source`.
 
     Raises `ArtifactRefused` if the source is not a complete database, `SnapshotPostponed` if a writer would
@@ -221,7 +221,7 @@ def copy_database(
         destination=destination,
         max_stall=max_stall,
         lock_timeout=lock_timeout,
-        gathering=gathering,
+        delta_writer=delta_writer,
         tracker=tracker,
         open_index=open_index or (lambda: wal.open_index(source)),
         wal_path=Path(stray_wal or f"{source}-wal"),
@@ -248,14 +248,14 @@ class _OpenDatabase:
             elapsed = time.monotonic() - self.opened_at
             _refuse_long_stall(self.path, self.wal_mode, elapsed, done / total, self.max_stall)
         elif Signature.of(_stat(self.path)) != self.signature:  # by path, to detect a replaced file
-            raise Again("is written continuously by other programs")
+            raise RetryLater("is written continuously by other programs")
 
     def require_unchanged(self, content: bytes) -> None:
         # Reopen: a network file system revalidates its cached attributes only on open.
         with _opened(self.path) as file:
             has_same_times = Signature.of(_stat(file.fileno())) == self.signature
             if not has_same_times or (content and content_hash(file.fileno()) != content):
-                raise Again("is written continuously by other programs")
+                raise RetryLater("is written continuously by other programs")
 
 
 class _Copying:
@@ -268,7 +268,7 @@ class _Copying:
         destination: Path,
         max_stall: float,
         lock_timeout: float,
-        gathering: Gathering | None,
+        delta_writer: DeltaWriter | None,
         tracker: WalTracker | None,
         open_index: Callable[[], int],
         wal_path: Path,
@@ -278,7 +278,7 @@ class _Copying:
         self._destination = destination
         self._max_stall = max_stall
         self._lock_timeout = lock_timeout
-        self._gathering = gathering
+        self._delta_writer = delta_writer
         self._tracker = tracker
         self._open_index = open_index
         self._wal_path = wal_path
@@ -302,9 +302,13 @@ class _Copying:
             except OSError as problem:
                 what = f"{self._source} cannot be copied to {self._destination.parent}"
                 raise store_error(problem, what) from None
-            except Again as again:
+            except RetryLater as again:
                 failures += 1
-                if attempt.tracking is Tracking.FROM_NOW and self._gathering and self._gathering.resumable:
+                if (
+                    attempt.tracking is Tracking.FROM_NOW
+                    and self._delta_writer
+                    and self._delta_writer.resumable
+                ):
                     started += self._working_time() - began  # A pass may take minutes, and was not in vain.
                 if attempt.locking.is_last_resort and time.monotonic() - started > self._lock_timeout:
                     raise SnapshotPostponed(f"{self._source} {again}") from None
@@ -313,8 +317,8 @@ class _Copying:
         return Situation(
             size=self._size,
             wal_mode=is_in_wal_mode(self._source),
-            wants_changes=self._gathering is not None,
-            copy_fits=self._gathering is None or self._gathering.room is None,
+            wants_changes=self._delta_writer is not None,
+            copy_fits=self._delta_writer is None or self._delta_writer.room is None,
             can_query=can_read(),
             max_stall=self._max_stall,
             tracking=self._tracking(),
@@ -328,16 +332,16 @@ class _Copying:
         return bool(self._transaction) and open_transaction(self._source) == self._transaction
 
     def _tracking(self) -> Tracking:
-        gathering = self._gathering
+        delta_writer = self._delta_writer
         tracker = self._tracker
-        if gathering is None or tracker is None or not tracker.is_watching:
+        if delta_writer is None or tracker is None or not tracker.is_watching:
             return Tracking.NONE
-        has_hashes = gathering.resumable or bool(gathering.before)
-        is_complete = has_hashes and tracker.knows_changes(gathering.resumable)
+        has_hashes = delta_writer.resumable or bool(delta_writer.before)
+        is_complete = has_hashes and tracker.knows_changes(delta_writer.resumable)
         return Tracking.COMPLETE if is_complete else Tracking.FROM_NOW
 
     def _attempt(self, wal_mode: bool, attempt: Attempt) -> Copied:
-        """Try once; raise `Again` if a writer interferes."""
+        """Try once; raise `RetryLater` if a writer interferes."""
         if attempt.method is Method.ROLLED_BACK_COPY:
             return self._copy_and_roll_back()
         locking = attempt.locking
@@ -376,7 +380,7 @@ class _Copying:
     def _copy_and_roll_back(self) -> Copied:
         def check(*_progress: int) -> None:
             if not self._is_same_transaction():
-                raise Again("is written continuously by other programs")
+                raise RetryLater("is written continuously by other programs")
 
         self._prepare(Method.ROLLED_BACK_COPY)
         if self._tracker is not None:
@@ -396,10 +400,10 @@ class _Copying:
         """Do the part of a method that comes before writers are locked out."""
         if method is Method.NO_ROOM:
             raise NoRoom(f"no room for a snapshot of {self._source}: free as much space as it takes")
-        if method is not Method.CHANGED_PAGES and self._gathering is not None:
-            if not self._gathering.may_pass:
+        if method is not Method.CHANGED_PAGES and self._delta_writer is not None:
+            if not self._delta_writer.may_pass:
                 raise PassNotDue(f"all of {self._source} has to be read")
-            self._gathering.forget_target()
+            self._delta_writer.forget_target()
         if method is Method.LOCKED_COMPARISON:
             with _opened(self._source) as file:
                 _copy_main(file.fileno(), self._destination, lambda *_: None)
@@ -415,7 +419,7 @@ class _Copying:
         file = locked or held.enter_context(_opened(self._source))
         signature = Signature.of(_stat(file.fileno()))
         if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
-            raise Again("changes its journal mode")
+            raise RetryLater("changes its journal mode")
         return _OpenDatabase(
             path=self._source,
             fd=file.fileno(),
@@ -442,7 +446,7 @@ class _Copying:
             elif tick or is_on_volume or tracking is Tracking.NONE or age < STILL_SECONDS:
                 self._sleep(tick + STILL_SECONDS)
             if not database.wal_mode and _may_be_half_written(database.path, database.fd):
-                raise Again("is locked by another program")
+                raise RetryLater("is locked by another program")
         if tracking is not Tracking.FROM_NOW:
             database.check(0, 1)
         if self._tracker is not None:
@@ -451,28 +455,28 @@ class _Copying:
 
     def _gather(self, held: ExitStack, database: _OpenDatabase, tracker: WalTracker | None) -> None:
         """Make one pass. A write aborts it only if `tracker` cannot name the changed pages."""
-        gathering = self._gathering
-        assert gathering is not None
+        delta_writer = self._delta_writer
+        assert delta_writer is not None
 
         def check_unless_followed(done: int, total: int) -> None:
             if tracker is None or not tracker.is_following:
                 database.check(done, total)
 
-        commits = _read_commits(held, database, gathering.commits)
-        pages = None if tracker is None else tracker.changed(database.index, gathering.resumable)
+        commits = _read_commits(held, database, delta_writer.commits)
+        pages = None if tracker is None else tracker.changed(database.index, delta_writer.resumable)
         with _retried_if_disturbed(database, commits, tracker, self._require_no_write_event):
             state = CommittedState(self._source, database.fd, commits)
             try:
-                gathering.gather(state, self._destination, pages, check_unless_followed)
+                delta_writer.gather(state, self._destination, pages, check_unless_followed)
             finally:
-                if tracker is not None and gathering.resumable:
+                if tracker is not None and delta_writer.resumable:
                     tracker.finish_pass()
-        if tracker is not None and not gathering.passes_audit():
+        if tracker is not None and not delta_writer.passes_audit():
             tracker.miss()
-            raise Again("was written without its WAL")
+            raise RetryLater("was written without its WAL")
 
     def _require_no_write_event(self, database: _OpenDatabase) -> None:
-        """On a private volume, raise `Again` if the main file may have been written during the pass.
+        """On a private volume, raise `RetryLater` if the main file may have been written during the pass.
 
         An event comes only after its write, so the pass may have read a checkpoint's first page without one.
         That matters if the page is of a later commit. A checkpoint holds its lock until its events are
@@ -485,12 +489,12 @@ class _Copying:
         while True:
             is_locked = self._uses_events and _may_be_checkpointing(database)
             if tracker.was_written(database.index):
-                raise Again("is written continuously by other programs")
+                raise RetryLater("is written continuously by other programs")
             if not is_locked or not tracker.has_new_frames:
                 return
             if time.monotonic() > give_up:
                 self._events_suffice = False  # With `locking_mode=EXCLUSIVE`, the lock stays.
-                raise Again("is locked by another program")
+                raise RetryLater("is locked by another program")
             self._sleep(STILL_SECONDS)
 
     def _index(self, held: ExitStack, lock_out: LockOut) -> int | None:
@@ -508,7 +512,7 @@ class _Copying:
             return index
         if not try_lock(index, NO_CHECKPOINT):
             self._sleep(STILL_SECONDS)
-            raise Again("is in the middle of a long checkpoint")
+            raise RetryLater("is in the middle of a long checkpoint")
         return index
 
     def _sleep(self, seconds: float) -> None:
@@ -563,7 +567,7 @@ def _read_commits(held: ExitStack, database: _OpenDatabase, reader: wal.CommitRe
     held.enter_context(journal)
     if not database.wal_mode:
         if _has_header(journal):
-            raise Again("has an unfinished transaction in its journal: open it once with SQLite")
+            raise RetryLater("has an unfinished transaction in its journal: open it once with SQLite")
         return None
     index = database.index
     for _attempt in range(FREE_ATTEMPTS):
@@ -572,7 +576,7 @@ def _read_commits(held: ExitStack, database: _OpenDatabase, reader: wal.CommitRe
         commits = reader.read(generation, end)
         if generation.is_current():
             return commits
-    raise Again("resets its WAL faster than it can be read")
+    raise RetryLater("resets its WAL faster than it can be read")
 
 
 @contextmanager
@@ -582,14 +586,14 @@ def _retried_if_disturbed(
     tracker: WalTracker | None,
     check_events: Callable[[_OpenDatabase], None],
 ) -> Iterator[None]:
-    """Raise `Again` if the block may not have seen one state, also instead of an error that this explains."""
+    """Raise `RetryLater` if the block may not have seen one state, even in place of a resulting error."""
 
     def require_undisturbed() -> None:
         doubtful = set() if commits is None else commits.doubtful_pages()
         if doubtful:
             if tracker is not None:
                 tracker.doubt(doubtful)
-            raise Again("overwrites its WAL faster than it can be read")
+            raise RetryLater("overwrites its WAL faster than it can be read")
         database.check(1, 1)
         check_events(database)
 
@@ -619,7 +623,7 @@ def _opened(source: Path) -> FileIO:
     try:
         return source.open("rb", buffering=0)
     except FileNotFoundError:
-        raise Again("was moved away") from None
+        raise RetryLater("was moved away") from None
     except OSError as problem:
         raise ArtifactRefused(f"{source} cannot be read: {problem.strerror}") from None
 
@@ -628,7 +632,7 @@ def _stat(file: Path | int) -> os.stat_result:
     try:
         return os.stat(file)  # noqa: PTH116  A name or a descriptor.
     except FileNotFoundError:
-        raise Again("was moved away") from None
+        raise RetryLater("was moved away") from None
 
 
 def _locked(source: Path, wal_mode: bool, held: ExitStack, timeout: float) -> FileIO | None:
@@ -652,7 +656,7 @@ def _locked(source: Path, wal_mode: bool, held: ExitStack, timeout: float) -> Fi
         if time.monotonic() > give_up:
             if wal_mode:
                 return None
-            raise Again("is locked by another program")
+            raise RetryLater("is locked by another program")
         time.sleep(0.001)
 
 
@@ -713,7 +717,7 @@ def _copy_journal(side: Path, copy: Path) -> bool:
                 # A reset rewrites the header or truncates the file, so an equal header means one generation.
                 if read_bytes(file.fileno(), wal.HEADER_BYTES, 0) == header:
                     return True
-    raise Again("resets its WAL faster than it can be copied")
+    raise RetryLater("resets its WAL faster than it can be copied")
 
 
 def _copy_main(file: int, destination: Path, check: Callable[[int, int], None]) -> None:

@@ -20,7 +20,7 @@ from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import Signature, read_at
 from ringgossip.storage.files.folders import combine_signatures, list_folder
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 
@@ -36,7 +36,7 @@ def is_decodable(stray: ArtifactKey) -> bool:
     return True
 
 
-class Strays:
+class UnindexedFiles:
     """Files and folder versions found in replicas/ at startup that the index does not list. Thread-safe."""
 
     def __init__(self, holdings: Holdings) -> None:
@@ -44,7 +44,7 @@ class Strays:
         self._lock = Lock()
         known = {
             str(path)
-            for path in (*(one.path for one in holdings.table.all_places()), *holdings.damage.damaged_paths())
+            for path in (*(one.path for one in holdings.table.all_files()), *holdings.damage.damaged_paths())
         }
         # For each unknown file's path, the root hash that the file was last compared with; empty if none yet.
         self._tried: dict[str, bytes] = {}
@@ -82,8 +82,8 @@ class Strays:
         except StoreError:
             return False
 
-    def adopt(self, record: Record) -> Place | None:
-        """Adopt the unknown file at this version's path if its hash matches; return its `Place`."""
+    def adopt(self, record: Record) -> StoredFile | None:
+        """Adopt the unknown file at this version's path if its hash matches; return its `StoredFile`."""
         holdings = self._holdings
         with self._lock:
             if not self.may_have(record) or record.withdrawn:
@@ -93,11 +93,11 @@ class Strays:
         try:
             if holdings.table.versions(record.key):
                 return None
-            place = _place(record, path)
-            if place.size != record.size:
+            stored = _stored_file(record, path)
+            if stored.size != record.size:
                 return None
-            manifest, first = _manifest(place, record.root)
-            if manifest.root != record.root or not place.is_unmodified(None):
+            manifest, first = _manifest(stored, record.root)
+            if manifest.root != record.root or not stored.is_unmodified(None):
                 return None
             if holdings.table.versions(record.key):
                 return None  # A version arrived while the file was hashed.
@@ -106,38 +106,38 @@ class Strays:
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):
             # Mark every chunk as verified except the first, whose database header a reader may have changed.
-            place.verified = BitSet.of(manifest.chunk_count, (1 << manifest.chunk_count) - 2)
+            stored.verified = BitSet.of(manifest.chunk_count, (1 << manifest.chunk_count) - 2)
 
         def work(database: sqlite3.Connection) -> None:
-            tables.put_holding(database, holdings.copies.row(record, place))
+            tables.put_holding(database, holdings.copies.row(record, stored))
             if sqlite_files.is_database(first):
                 tables.put_header(database, record.root, bytes(first[: sqlite_files.HEADER_BYTES]))
-            if place.listing is not None:
-                tables.put_folder(database, record.root, place.listing.packed)
+            if stored.listing is not None:
+                tables.put_folder(database, record.root, stored.listing.packed)
 
         holdings.index.ask(work)
-        holdings.table.link(record, place)
+        holdings.table.link(record, stored)
         with self._lock:
             self._tried.pop(str(path), None)
-        return place
+        return stored
 
 
-def _place(record: Record, path: Path) -> Place:
+def _stored_file(record: Record, path: Path) -> StoredFile:
     listing: Listing | None = None
     found = Signature.of(path.lstat())
     if record.is_folder:
         listing, signatures = list_folder(path, record.chunk_size)
         found = combine_signatures(path, listing, signatures)
-    return Place(PlaceKind.REPLICA, path, found, record.root, record.chunk_size, listing=listing)
+    return StoredFile(StoredFileKind.REPLICA, path, found, record.root, record.chunk_size, listing=listing)
 
 
-def _manifest(place: Place, root: bytes) -> tuple[Manifest, memoryview]:
+def _manifest(stored: StoredFile, root: bytes) -> tuple[Manifest, memoryview]:
     """Hash an unknown file; return its manifest and its first chunk.
 
     A reader's switch to WAL mode is undone in the header if that makes the hash equal `root`.
     """
-    offset, first = 0, memoryview(bytearray(min(place.size, place.chunk_size)))
-    with contextlib.closing(place.open()) as handle, handle as file:
+    offset, first = 0, memoryview(bytearray(min(stored.size, stored.chunk_size)))
+    with contextlib.closing(stored.open()) as handle, handle as file:
 
         def read(view: memoryview) -> int:
             nonlocal offset
@@ -145,12 +145,12 @@ def _manifest(place: Place, root: bytes) -> tuple[Manifest, memoryview]:
             offset += count
             return count
 
-        hashes = hash_stream(read, place.size, place.chunk_size)
+        hashes = hash_stream(read, stored.size, stored.chunk_size)
         read_at(file, first, 0)
-    manifest = Manifest(place.size, place.chunk_size, hashes)
+    manifest = Manifest(stored.size, stored.chunk_size, hashes)
     for header in sqlite_files.headers_before_switch(first):
         if manifest.root == root:
             break
         sqlite_files.undo_mode_switch(first, header)
-        manifest = Manifest(place.size, place.chunk_size, hash_bytes(first) + hashes[HASH_BYTES:])
+        manifest = Manifest(stored.size, stored.chunk_size, hash_bytes(first) + hashes[HASH_BYTES:])
     return manifest, first

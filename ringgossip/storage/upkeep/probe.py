@@ -29,7 +29,7 @@ _HOLE_BYTES: Final = 1 << 20
 _RETRY_SECONDS: Final = 600.0
 
 
-class Facilities(NamedTuple):
+class VolumeCapabilities(NamedTuple):
     """What works on a volume."""
 
     has_leases: bool = False
@@ -37,7 +37,7 @@ class Facilities(NamedTuple):
     has_free_holes: bool = False
 
 
-def probe(folder: Path) -> Facilities | None:
+def probe(folder: Path) -> VolumeCapabilities | None:
     """Return what works in a folder on a volume; None if no file can be made there."""
     path = folder / f".ringgossip-probe-{token_hex(4)}.tmp"
     link = path.with_suffix(".link")
@@ -46,7 +46,7 @@ def probe(folder: Path) -> Facilities | None:
         stack.callback(remove, link)
         fd = stack.enter_context(open_fd(path, _FLAGS | os.O_CREAT | os.O_EXCL, 0o600))
         has_events = _has_events(path, link) and _has_locks(fd, path)
-        return Facilities(_has_leases(fd, path, link), has_events, _has_free_holes(fd))
+        return VolumeCapabilities(_has_leases(fd, path, link), has_events, _has_free_holes(fd))
     return None
 
 
@@ -97,7 +97,7 @@ class PrivateVolumes:
 
     def __init__(self, config: PeerConfig) -> None:
         self.configure(config)
-        self._facilities: dict[int, Facilities] = {}  # by device
+        self._capabilities: dict[int, VolumeCapabilities] = {}  # by device
         # Each result with the time until which it holds; None for a folder on a local disk.
         self._found: dict[Path, tuple[PrivateFolder | None, float]] = {}
         self._lock = Lock()
@@ -124,10 +124,10 @@ class PrivateVolumes:
         path, device = os.path.realpath(folder), folder.stat().st_dev
         if not is_on_volume(folder):
             return None, math.inf
-        found = self._facilities.get(device) or probe(folder) or Facilities()
+        found = self._capabilities.get(device) or probe(folder) or VolumeCapabilities()
         result = PrivateFolder(path, device, found.has_leases, found.has_events)
         if found.has_leases and found.has_events:
-            self._facilities[device] = found
+            self._capabilities[device] = found
             return result, math.inf
         if folder not in self._found:
             works = {"leases": found.has_leases, "inotify with locks": found.has_events}

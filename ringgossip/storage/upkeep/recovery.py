@@ -24,7 +24,7 @@ from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage.files.dense import DENSE_SUFFIX, is_dense_redo
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove
 from ringgossip.storage.files.folders import file_signatures, folder_signature, remove_all, staging_path
-from ringgossip.storage.files.places import Place, PlaceKind, live_source
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database
@@ -48,7 +48,7 @@ _SAME_TIME: Final = 2 * 10**9  # nanoseconds
 
 
 def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str], None]) -> Restored:
-    """Fill the table of places from the index and the disk."""
+    """Fill the table of stored files from the index and the disk."""
     ask = holdings.index.ask
     undo_appends(holdings)
     redo_updates(holdings)
@@ -66,10 +66,10 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
     receiving.restore(rows)
     _clear_leftovers(holdings, {holdings.layout.part(row.record.root) for row in rows})
     store = ask(tables.store_id)
-    versions = {record: place for place in holdings.table.all_places() for record in place.records}
-    for record, place in versions.items():
-        if place.listing is not None and place.kind is PlaceKind.REPLICA:
-            point_symlink(holdings.layout, record, place)
+    versions = {record: stored for stored in holdings.table.all_files() for record in stored.records}
+    for record, stored in versions.items():
+        if stored.listing is not None and stored.kind is StoredFileKind.REPLICA:
+            point_symlink(holdings.layout, record, stored)
     return Restored(
         store=store,
         fresh=not ask(lambda database: tables.has_published(database, store)),
@@ -84,7 +84,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
 
 def restore_links(holdings: Holdings) -> None:
     """Bring `linked/` in step with the replicas, which a crash or another release may have replaced."""
-    records = [record for place in holdings.table.all_places() for record in place.records]
+    records = [record for stored in holdings.table.all_files() for record in stored.records]
     records += holdings.damage.damaged_records()
     holdings.links.restore(record.key for record in records if is_database(record))
 
@@ -111,37 +111,40 @@ def _renamed_to(holdings: Holdings, row: tables.PartialRow) -> Iterator[tables.H
     record = row.record
     numbered = holdings.layout.replica_path(*record.key, kept=record.sequence)
     if record.is_folder:
-        paths = {PlaceKind.REPLICA: numbered}
+        paths = {StoredFileKind.REPLICA: numbered}
     else:
-        paths = {PlaceKind.REPLICA: holdings.layout.replica_path(*record.key), PlaceKind.KEPT: numbered}
+        paths = {
+            StoredFileKind.REPLICA: holdings.layout.replica_path(*record.key),
+            StoredFileKind.KEPT: numbered,
+        }
     for kind, path in paths.items():
         found = _signature_at(path, holdings.copies.listing(record))
         if found is None or found.inode != row.inode or found.size != record.size:
             continue
         # A late database may be an earlier epoch. If it is not, comparing its games removes it.
         has_games = is_database(record) and KINDS[record.kind].has_games
-        is_predecessor = kind is PlaceKind.KEPT and (has_games or record.life.offloaded)
+        is_predecessor = kind is StoredFileKind.KEPT and (has_games or record.attrs.offloaded)
         yield tables.HoldingRow(record, kind.value, holdings.layout.shown(path), found, is_predecessor)
 
 
 def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> frozenset[Record]:
     """Register the copies that still exist; return the older versions that stay as history."""
     rows = holdings.index.ask(lambda database: list(tables.holdings(database)))
-    by_path: dict[Path, Place] = {}
+    by_path: dict[Path, StoredFile] = {}
     lost: list[tables.HoldingRow] = []
-    for row, place in _find_copies(holdings, rows, by_path):
-        if place is None:
+    for row, stored in _find_copies(holdings, rows, by_path):
+        if stored is None:
             lost.append(row)
             continue
         if row.is_predecessor:
-            place.predecessors.add(row.record)
-        if holdings.layout.shown(place.path) != row.path:
-            holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(row.record, place)))
-        holdings.table.link(row.record, place)
+            stored.predecessors.add(row.record)
+        if holdings.layout.shown(stored.path) != row.path:
+            holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(row.record, stored)))
+        holdings.table.link(row.record, stored)
 
     for row in reversed(lost):
         _quarantine(holdings, row, by_path, on_problem)
-        if row.place == PlaceKind.USER and is_given_up(row.record, row.path):
+        if row.stored_as == StoredFileKind.USER and is_given_up(row.record, row.path):
             holdings.copies.tidy(partial(_evict, record=row.record))
     holdings.copies.forget_rows(row.record for row in lost if not holdings.damage.awaiting_repair(row.record))
     history = _drop_superseded(holdings, rows)
@@ -150,45 +153,47 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
     return history
 
 
-def _open_delta_bases(holdings: Holdings, places: Iterable[Place]) -> None:
+def _open_delta_bases(holdings: Holdings, stored_files: Iterable[StoredFile]) -> None:
     """Open the user's latest large files, as their publication did.
 
     A trainer renames its next save over `model.safetensors`. Only a descriptor that was open by then still
     reads the old bytes, against which the save is sent as a delta.
     """
-    large = (place for place in places if place.kind is PlaceKind.USER and place.size >= SMALL_BYTES)
+    large = (
+        stored for stored in stored_files if stored.kind is StoredFileKind.USER and stored.size >= SMALL_BYTES
+    )
     # The cache closes first what was opened first.
-    for place in sorted(large, key=lambda place: place.signature.mtime)[-_MAX_DELTA_BASES:]:
+    for stored in sorted(large, key=lambda stored: stored.signature.mtime)[-_MAX_DELTA_BASES:]:
         with contextlib.suppress(OSError, StoreError):  # The first read reports it.
-            holdings.files.get(place)
+            holdings.files.get(stored)
 
 
 def _find_copies(
-    holdings: Holdings, rows: list[tables.HoldingRow], by_path: dict[Path, Place]
-) -> Iterator[tuple[tables.HoldingRow, Place | None]]:
+    holdings: Holdings, rows: list[tables.HoldingRow], by_path: dict[Path, StoredFile]
+) -> Iterator[tuple[tables.HoldingRow, StoredFile | None]]:
     """Yield each row with its copy, or None if that is lost. Fills `by_path`."""
     changes = holdings.index.ask(tables.changes)
     overlays = holdings.index.ask(tables.overlays)
-    found = [(row, _place(holdings, row)) for row in rows]
+    found = [(row, _stored_file(holdings, row)) for row in rows]
     # If several rows share a path, prefer the one whose signature matches, then the newest version.
-    sure = [(row, place) for row, place in found if place is None or not place.unsure]
-    unsure = [(row, place) for row, place in reversed(found) if place is not None and place.unsure]
+    sure = [(row, stored) for row, stored in found if stored is None or not stored.unsure]
+    unsure = [(row, stored) for row, stored in reversed(found) if stored is not None and stored.unsure]
     for row, candidate in sure + unsure:
         if candidate is None:
             yield row, None
             continue
-        place = by_path.setdefault(candidate.path, candidate)
-        if place.root != row.record.root:
+        stored = by_path.setdefault(candidate.path, candidate)
+        if stored.root != row.record.root:
             yield row, None  # The file is another version's.
         elif row.path in overlays:
             own, source = overlays[row.path]
-            place.own = BitSet(chunk_count(place.size, place.chunk_size), own)
-            place.source = live_source(Path(source))
-            yield row, place
-        elif place.kind is PlaceKind.CHANGES and place.base is None:
-            yield row, _attach_base(holdings, place, changes.get(row.record.root))
+            stored.own = BitSet(chunk_count(stored.size, stored.chunk_size), own)
+            stored.source = live_source(Path(source))
+            yield row, stored
+        elif stored.kind is StoredFileKind.CHANGES and stored.base is None:
+            yield row, _attach_base(holdings, stored, changes.get(row.record.root))
         else:
-            yield row, place
+            yield row, stored
 
 
 def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> frozenset[Record]:
@@ -203,9 +208,9 @@ def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> froze
         if last is row.record:
             continue
         older = holdings.table.version(row.record)
-        is_received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        may_be_trashed = last.life.history_from and not KINDS[last.kind].live
-        may_stay = last.life.versions > 1 or last.life.undoable or may_be_trashed
+        is_received = older is not None and older.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+        may_be_trashed = last.attrs.history_from and not KINDS[last.kind].live
+        may_stay = last.attrs.versions > 1 or last.attrs.undoable or may_be_trashed
         if is_received and not row.is_predecessor and may_stay:
             history.append(row.record)  # The core drops those that it has no reason to keep.
             continue
@@ -223,23 +228,30 @@ def _evict(database: sqlite3.Connection, record: Record) -> None:
 
 
 def _quarantine(
-    holdings: Holdings, row: tables.HoldingRow, by_path: dict[Path, Place], on_problem: Callable[[str], None]
+    holdings: Holdings,
+    row: tables.HoldingRow,
+    by_path: dict[Path, StoredFile],
+    on_problem: Callable[[str], None],
 ) -> None:
     """Handle a received copy that is still there, but was damaged or changed its size."""
     record = row.record
-    kind = PlaceKind(row.place)
+    kind = StoredFileKind(row.stored_as)
     path = holdings.layout.found(row.path)
-    if kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or path in by_path or not os.path.lexists(path):
+    if (
+        kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+        or path in by_path
+        or not os.path.lexists(path)
+    ):
         return
     if holdings.damage.damaged(record.key) or any(
         held.kind is kind for held in holdings.table.versions(record.key)
     ):
-        kind = PlaceKind.KEPT
+        kind = StoredFileKind.KEPT
     signature = row.signature._replace(size=record.size)
-    by_path[path] = place = Place(kind, path, signature, record.root, record.chunk_size)
-    place.predecessors = {record} if row.is_predecessor else set()
-    place.listing = holdings.copies.listing(record)
-    outcome = holdings.damage.quarantine(place, [record])
+    by_path[path] = stored = StoredFile(kind, path, signature, record.root, record.chunk_size)
+    stored.predecessors = {record} if row.is_predecessor else set()
+    stored.listing = holdings.copies.listing(record)
+    outcome = holdings.damage.quarantine(stored, [record])
     if row.signature.size != DAMAGED_SIZE:
         on_problem(f"{path} was changed by another program; {outcome}")
 
@@ -260,48 +272,52 @@ def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, list
 
 def _possible_paths(
     holdings: Holdings, row: tables.HoldingRow, is_file: bool
-) -> Iterator[tuple[PlaceKind, Path]]:
+) -> Iterator[tuple[StoredFileKind, Path]]:
     """Yield where a copy may be, beginning with the path in the index, which is nearly always right."""
     record = row.record
-    kind = PlaceKind(row.place)
+    kind = StoredFileKind(row.stored_as)
     yield kind, holdings.layout.found(row.path)
-    if kind is PlaceKind.REPLICA and is_file:
+    if kind is StoredFileKind.REPLICA and is_file:
         # A newer version may have replaced it after it was linked to `<name>@<sequence>`.
-        yield PlaceKind.KEPT, holdings.layout.replica_path(*record.key, kept=record.sequence)
-    if kind in (PlaceKind.REPLICA, PlaceKind.KEPT):
-        yield PlaceKind.KEPT, holdings.layout.displaced_path(record)
+        yield StoredFileKind.KEPT, holdings.layout.replica_path(*record.key, kept=record.sequence)
+    if kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT):
+        yield StoredFileKind.KEPT, holdings.layout.displaced_path(record)
 
 
-def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
+def _stored_file(holdings: Holdings, row: tables.HoldingRow) -> StoredFile | None:
     """Find a copy's file with the expected size, also at the name that an interrupted rename left."""
     record = row.record
-    kind = PlaceKind(row.place)
+    kind = StoredFileKind(row.stored_as)
     listing = holdings.copies.listing(record)
     if record.is_folder and listing is None:
         return None
-    place: Place | None = None
+    stored: StoredFile | None = None
     for as_kind, path in _possible_paths(holdings, row, is_file=listing is None):
-        found = _signature_at(path, listing, follow=kind is PlaceKind.USER)
-        if found is not None and kind is PlaceKind.CHANGES and path.suffix == DENSE_SUFFIX:
+        found = _signature_at(path, listing, follow=kind is StoredFileKind.USER)
+        if found is not None and kind is StoredFileKind.CHANGES and path.suffix == DENSE_SUFFIX:
             found = found._replace(size=record.size)
         if found is None or found.size != row.signature.size:
             continue
-        touched = kind is PlaceKind.USER and found.mtime != row.signature.mtime
+        touched = kind is StoredFileKind.USER and found.mtime != row.signature.mtime
         if touched and not _has_same_times(holdings, row, path, listing):
             continue  # The user modified it.
-        place = Place(as_kind, path, found, record.root, record.chunk_size)
-        place.listing = listing
-        if kind is PlaceKind.USER:
-            place.unsure = found != row.signature
+        stored = StoredFile(as_kind, path, found, record.root, record.chunk_size)
+        stored.listing = listing
+        if kind is StoredFileKind.USER:
+            stored.unsure = found != row.signature
         else:
-            place.unverified().unsure = not found.same_file(row.signature)
-        if not place.unsure:
+            stored.unverified().unsure = not found.same_file(row.signature)
+        if not stored.unsure:
             break
     # A delta of another artifact may have registered this snapshot as its base already.
-    return holdings.table.restore_base(place) if place is not None and kind is PlaceKind.SNAPSHOT else place
+    return (
+        holdings.table.restore_base(stored)
+        if stored is not None and kind is StoredFileKind.SNAPSHOT
+        else stored
+    )
 
 
-def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None) -> Place | None:
+def _attach_base(holdings: Holdings, stored: StoredFile, row: tables.ChangesRow | None) -> StoredFile | None:
     """Attach a delta file to its base and return it; None if the base is gone."""
     if row is None:
         return None
@@ -309,11 +325,11 @@ def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None
     found = _signature_at(path)
     if found is None or found.size != row.signature.size:
         return None
-    base = Place(PlaceKind.SNAPSHOT, path, found, row.base, place.chunk_size).unverified()
+    base = StoredFile(StoredFileKind.SNAPSHOT, path, found, row.base, stored.chunk_size).unverified()
     base.unsure = not found.same_file(row.signature)
     holdings.table.restore_base(base)
-    place.base, place.own = row.base, BitSet(chunk_count(place.size, place.chunk_size), row.own)
-    return place
+    stored.base, stored.own = row.base, BitSet(chunk_count(stored.size, stored.chunk_size), row.own)
+    return stored
 
 
 def _signature_at(path: Path, listing: Listing | None = None, follow: bool = False) -> Signature | None:
@@ -336,7 +352,7 @@ def _is_there(holdings: Holdings, row: tables.PartialRow) -> bool:
 def _clear_old_folders(holdings: Holdings) -> None:
     """Delete the superseded folder versions that the previous process had not deleted yet."""
     layout = holdings.layout
-    known = {place.path for place in holdings.table.all_places()} | holdings.damage.damaged_paths()
+    known = {stored.path for stored in holdings.table.all_files()} | holdings.damage.damaged_paths()
     for shown, listing in holdings.index.ask(tables.old_folders).items():
         if layout.found(shown) not in known:
             holdings.old_folders.remove(layout.found(shown), listing)
@@ -367,7 +383,7 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
     layout = holdings.layout
     _clear_old_folders(holdings)
     wanted |= {staging_path(path) for path in wanted}
-    wanted |= {place.path for place in holdings.table.all_places()}
+    wanted |= {stored.path for stored in holdings.table.all_files()}
     wanted.add(layout.undisclosed)
     for folder in (layout.partial, layout.snapshots, layout.published):
         with os.scandir(folder) as entries:
@@ -388,7 +404,7 @@ def _clear_leftovers(holdings: Holdings, wanted: set[Path]) -> None:
 # Hash our copies again, slowly and one at a time, to find damage.
 #
 # Disks corrupt data silently, which only hashing finds. Changes by other programs show in a file's signature,
-# so `sweep` finds them much sooner. Unsure places are hashed first.
+# so `sweep` finds them much sooner. Unsure files are hashed first.
 
 
 @dataclass(frozen=True, slots=True)
@@ -411,27 +427,27 @@ class Scrubber:
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
         self._rounds = Rounds(
-            holdings.table.all_places, lambda place: place.size < SMALL_BYTES, _SMALL_PER_SWEEP
+            holdings.table.all_files, lambda stored: stored.size < SMALL_BYTES, _SMALL_PER_SWEEP
         )
         # Number of files that the last sweep inspected beyond its budget; the next sweep inspects that many
         # fewer.
         self._overdrawn = 0
-        # The places still to be hashed in this round, taken from the end of the list.
-        self._ahead: list[Place] = []
+        # The stored files still to be hashed in this round, taken from the end of the list.
+        self._ahead: list[StoredFile] = []
         self._chunk = 0
         self._lock = Lock()
 
     def sweep(self, files: int) -> tuple[str, ...]:
-        """Inspect the next places, about `files` files in total; return the damage found."""
-        places = self._rounds.turn()
+        """Inspect the next files, about `files` files in total; return the damage found."""
+        stored_files = self._rounds.turn()
         damaged: list[str] = []
         files -= self._overdrawn
-        while files > 0 and (place := next(places, None)) is not None:
-            files -= 1 if place.listing is None else len(place.listing.entries)
-            with _noting(damaged, place):
-                if not place.forgotten:
-                    self._holdings.reader.inspect(place)
-                    self._holdings.copies.keep_readable(place)
+        while files > 0 and (stored := next(stored_files, None)) is not None:
+            files -= 1 if stored.listing is None else len(stored.listing.entries)
+            with _noting(damaged, stored):
+                if not stored.forgotten:
+                    self._holdings.reader.inspect(stored)
+                    self._holdings.copies.keep_readable(stored)
         self._overdrawn = max(0, -files)
         return tuple(damaged)
 
@@ -440,17 +456,19 @@ class Scrubber:
         with self._lock:
             length = 0
             damaged: list[str] = []
-            unsure = sorted(self._holdings.table.unsure(), key=lambda place: place.size)
-            for place in unsure:
-                with _noting(damaged, place):
-                    length += self._holdings.reader.verify(place, budget - length)
+            unsure = sorted(self._holdings.table.unsure(), key=lambda stored: stored.size)
+            for stored in unsure:
+                with _noting(damaged, stored):
+                    length += self._holdings.reader.verify(stored, budget - length)
                 if length >= budget:
                     break
             if length or damaged or only_unsure:
                 return Scrubbed(length, tuple(damaged), False)
             if not self._ahead:
                 self._ahead = [
-                    place for place in self._holdings.table.all_places() if place.kind is not PlaceKind.USER
+                    stored
+                    for stored in self._holdings.table.all_files()
+                    if stored.kind is not StoredFileKind.USER
                 ]
             for _ in range(min(len(self._ahead), _FILES_PER_SCRUB)):
                 with _noting(damaged, self._ahead[-1]):
@@ -462,31 +480,31 @@ class Scrubber:
                 self._chunk = 0
             return Scrubbed(length, tuple(damaged), not self._ahead)
 
-    def _resume_file(self, place: Place) -> Iterator[int]:
+    def _resume_file(self, stored: StoredFile) -> Iterator[int]:
         """Verify a file's chunks from the saved position on, and yield their lengths."""
         if not self._chunk:
             # Reopen, because a cached descriptor would not see a file that replaced ours.
-            self._holdings.files.reopen(place)
-            place.complained = False
-        buffer = memoryview(bytearray(min(place.chunk_size, max(1, place.size))))
-        while self._chunk < chunk_count(place.size, place.chunk_size):
-            if place not in self._holdings.table.places(place.root):
+            self._holdings.files.reopen(stored)
+            stored.complained = False
+        buffer = memoryview(bytearray(min(stored.chunk_size, max(1, stored.size))))
+        while self._chunk < chunk_count(stored.size, stored.chunk_size):
+            if stored not in self._holdings.table.stored_files(stored.root):
                 return  # dropped or moved meanwhile
             index = self._chunk
             self._chunk += 1
-            if place.own is not None and index not in place.own:
+            if stored.own is not None and index not in stored.own:
                 continue
-            view = buffer[: chunk_length(index, place.size, place.chunk_size)]
-            self._holdings.reader.read_file(place, index, view)
-            if not self._holdings.reader.matches(place.root, index, view):
+            view = buffer[: chunk_length(index, stored.size, stored.chunk_size)]
+            self._holdings.reader.read_file(stored, index, view)
+            if not self._holdings.reader.matches(stored.root, index, view):
                 self._holdings.damage.lose(
-                    place, f"{place.path} is damaged: chunk {index} is not what was signed"
+                    stored, f"{stored.path} is damaged: chunk {index} is not what was signed"
                 )
             yield len(view)
 
 
 @contextlib.contextmanager
-def _noting(damaged: list[str], place: Place) -> Iterator[None]:
+def _noting(damaged: list[str], stored: StoredFile) -> Iterator[None]:
     """Append the reason to `damaged` if one of the store's own files turns out to be lost.
 
     Other store errors are ignored: they are reported already, and the next round retries.
@@ -494,7 +512,7 @@ def _noting(damaged: list[str], place: Place) -> Iterator[None]:
     try:
         yield
     except ChunkChanged as problem:
-        if place.kind is not PlaceKind.USER:
+        if stored.kind is not StoredFileKind.USER:
             damaged.append(str(problem))
     except StoreError:
         pass

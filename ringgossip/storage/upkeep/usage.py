@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ringgossip.content.record import Record
-from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.spares import Spares
 from ringgossip.storage.index.tables import PartialRow
@@ -34,25 +34,25 @@ def _received_bytes(row: PartialRow) -> int:
     return min(row.record.size, int.from_bytes(row.have, "big").bit_count() * row.record.chunk_size)
 
 
-def stored(holdings: Holdings, spares: Spares, is_backup: Callable[[Record], bool]) -> Stored:
-    """Add up the sizes in the table of places, without I/O. Blocks that files share count for each."""
-    bases = {place for places in holdings.table.previous_places().values() for place in places}
+def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record], bool]) -> Stored:
+    """Add up the sizes in the table of stored files, without I/O. Blocks that files share count for each."""
+    bases = {stored for stored_files in holdings.table.previous_files().values() for stored in stored_files}
     own = backup = 0
     reserve = sum(_received_bytes(idle.row) for idle in spares.idle())
-    for place in holdings.table.all_places():
-        if place in bases:
-            reserve += _stored_bytes(place)
-        elif place.records and all(map(is_backup, list(place.records))):
-            backup += _stored_bytes(place)
+    for stored in holdings.table.all_files():
+        if stored in bases:
+            reserve += _stored_bytes(stored)
+        elif stored.records and all(map(is_backup, list(stored.records))):
+            backup += _stored_bytes(stored)
         else:
-            own += _stored_bytes(place)
+            own += _stored_bytes(stored)
     return Stored(own, backup, reserve)
 
 
-def _stored_bytes(place: Place) -> int:
-    if place.kind in (PlaceKind.USER, PlaceKind.PREFIX):
+def _stored_bytes(stored: StoredFile) -> int:
+    if stored.kind in (StoredFileKind.USER, StoredFileKind.PREFIX):
         return 0
-    return place.size if place.own is None else min(place.size, place.own.count * place.chunk_size)
+    return stored.size if stored.own is None else min(stored.size, stored.own.count * stored.chunk_size)
 
 
 def usage(data: Path) -> dict[str, int]:

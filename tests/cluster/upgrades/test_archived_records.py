@@ -5,7 +5,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from ringgossip.content.record import Life, make_record
+from ringgossip.content.record import VersionAttributes, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
 from ringgossip.storage.index import tables
@@ -42,7 +42,7 @@ def write_ended(node: Node, author: Credentials, count: int, sequence: int, with
                 kind="models", origin=author.name, name=f"{number}.pth", sequence=sequence, stamp=4,
                 store=bytes(8), size=10, chunk_size=65536, root=bytes(32), metadata={}, withdrawn=withdrawn,
                 signer=author.certificate.peer_id, cluster=author.cluster, sign=author.sign,
-                life=Life(1000 * int(time.time())),
+                attrs=VersionAttributes(1000 * int(time.time())),
             )  # fmt: skip
             tables.put_record(database, record)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.settling import Marks, Seen, Settling
@@ -85,7 +85,7 @@ class ScriptedMirror:
         self._settling = Settling(ShareFolder(kind="models", folder=Path("out"), mirror=True), Marks())
         self.saves = Saves(self._settling, self._records.values, self._author.name)
         for name, state in self._files.items():
-            is_published = name in self._records and self._records[name].life.modified_ns == state.mtime
+            is_published = name in self._records and self._records[name].attrs.modified_ns == state.mtime
             done = state if is_published else None
             self._settling.seen[name] = Seen(state, self._now, scans=0, done=done, preexisting=True)
 
@@ -113,7 +113,9 @@ class ScriptedMirror:
                 seen.done = seen.signature
                 self._settling.refused.pop(name, None)
                 at = int(1000 * self._now)
-                life = Life(published_at=at, modified_ns=seen.signature.mtime, partners=partners[name])
-                self._records[name] = self._author.record(manifest_of(1), name, "models", life=life)
+                attrs = VersionAttributes(
+                    published_at=at, modified_ns=seen.signature.mtime, partners=partners[name]
+                )
+                self._records[name] = self._author.record(manifest_of(1), name, "models", attrs=attrs)
         if is_whole:
             self.left.append(names)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.content.saves import COMMITTED
 from ringgossip.folders.commits import TRANSITIONS, Commit, Commits, FileState
 
@@ -34,7 +34,7 @@ class Cluster:
             series=0,
             metadata={COMMITTED: True},
             packed_metadata=COMMITTED.encode(),
-            life=Life(published_at=file.modified_ns, modified_ns=file.modified_ns),
+            attrs=VersionAttributes(published_at=file.modified_ns, modified_ns=file.modified_ns),
         )
 
     def record(self, key):

@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip.content.chunks import hash_chunks
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.folders.mirror.resuming import earlier_pointer
 from tests.helpers.artifacts import Origin, manifest_of
@@ -17,7 +17,7 @@ def recovered(then, now):
     author, weights = Origin("a"), manifest_of(1)
     pointer = Manifest(len(then), weights.chunk_size, hash_chunks(memoryview(then), weights.chunk_size))
     save = pack_save([SavedFile("900/model", weights.root, 1), SavedFile("latest", pointer.root, len(then))])
-    model = author.record(weights, "900/model", "models", life=Life(partners=save["900/model"]))
+    model = author.record(weights, "900/model", "models", attrs=VersionAttributes(partners=save["900/model"]))
     step = SimpleNamespace(folder="900/", files=[model])
     return earlier_pointer(now, author.record(weights, "latest", "models"), "1000/", step)
 

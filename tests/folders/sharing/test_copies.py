@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.filters import Filter, with_filters
 from ringgossip.folders.sharing.copies import Copies, Copy, NamedCopies
 from ringgossip.folders.sharing.settling import Seen
@@ -57,9 +57,9 @@ class Cluster:
             case "rolled-back":
                 self.publish_next(CONTENT, metadata={ROLLBACK_OF: "a@1"})
             case "renamed":
-                self.publish_next(CONTENT, life=Life(renamed=True))
+                self.publish_next(CONTENT, attrs=VersionAttributes(renamed=True))
             case "name-reused":
-                self.publish_next(life=Life(since=last.sequence))
+                self.publish_next(attrs=VersionAttributes(since=last.sequence))
             case "lost":
                 self.surviving[last.key] = None
             case "newest-lost":
@@ -94,7 +94,7 @@ class Cluster:
 
     def is_current_name(self, key):
         newest = self.record(key)
-        return newest is None or not (self.unlisted(newest) or newest.life.renamed)
+        return newest is None or not (self.unlisted(newest) or newest.attrs.renamed)
 
     def with_root(self, kind, root):
         return [version for version in self.versions if version.root == root]

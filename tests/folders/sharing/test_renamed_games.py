@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.record import EPOCH, Life
+from ringgossip.content.record import EPOCH, VersionAttributes
 from ringgossip.folders.sharing.continuations import possible_continuations
 from ringgossip.folders.sharing.successors import Ending, NewFiles, Period, Verdict, ending, has_earlier_files
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
@@ -35,10 +35,10 @@ def test_author_sees_that_a_holder_keeps_an_earlier_version():
 
 def test_amendment_does_not_carry_the_mark_of_a_rename_to_the_next_file():
     origin = Origin()
-    renamed = origin.record(manifest_of(1), "g.db", life=Life(renamed=True))
+    renamed = origin.record(manifest_of(1), "g.db", attrs=VersionAttributes(renamed=True))
     next_file = origin.record(manifest_of(2), "g.db", sequence=2)
     pin = replace(draft_of(0, renamed), amends=True)
-    assert [following(known, pin, Unlisted.NO).life.renamed for known in (renamed, next_file)] == [
+    assert [following(known, pin, Unlisted.NO).attrs.renamed for known in (renamed, next_file)] == [
         True,
         False,
     ]
@@ -48,7 +48,7 @@ def test_other_names_are_compared_only_around_a_nodes_end():
     gone, living = Origin("gone"), Origin("living")
     names = [(gone, name) for name in "abcde"] + [(living, name) for name in "vwxya"]
     files = [
-        origin.record(manifest_of(1), name, life=Life(published_at=at))
+        origin.record(manifest_of(1), name, attrs=VersionAttributes(published_at=at))
         for at, (origin, name) in enumerate(names, 1)
     ]
     pairs = possible_continuations(files, lambda node: node == "living")
@@ -59,7 +59,9 @@ def test_other_names_are_compared_only_around_a_nodes_end():
 def test_file_of_a_gone_node_is_compared_with_its_rotated_names():
     names = ["g.jsonl", "g.jsonl.2", "g.jsonl.1", "a.jsonl", "b.jsonl", "c.jsonl"]
     files = [
-        Origin().record(manifest_of(1), name, metadata={EPOCH: name}, life=Life(published_at=at))
+        Origin().record(
+            manifest_of(1), name, metadata={EPOCH: name}, attrs=VersionAttributes(published_at=at)
+        )
         for at, name in enumerate(names, 1)
     ]
     assert dict(possible_continuations(files, lambda node: False))[files[0]] == files[1:3]

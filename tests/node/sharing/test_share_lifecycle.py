@@ -11,7 +11,7 @@ import pytest
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_config
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.errors import UsageError
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity import Address
@@ -216,7 +216,7 @@ async def test_scan_does_not_revive_unchanged_expired_content(start: Start, shar
         engine = alice._engine
         engine.perform(
             engine.core.machines.authorship.withdraw(
-                0, ArtifactKey("models", "alice", "old.pth"), 0, Life(expired=True)
+                0, ArtifactKey("models", "alice", "old.pth"), 0, VersionAttributes(expired=True)
             )
         )
         await until_async(lambda: not listed(alice))

@@ -16,7 +16,7 @@ from ringgossip import run_in_thread
 from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.errors import CredentialsError, OperationFailed, SnapshotPostponed, StoreError
 from ringgossip.events import ArtifactCompleted
 from ringgossip.folders.sharing.reading import PassNotDue
@@ -460,7 +460,9 @@ async def test_first_scan_counts_only_unchanged_files_as_published() -> None:
     assert await names() == ["a.pth"]
     assert await names(look=Signature(1, 2, 9, 4)) == []
     assert await names(root=manifest_of(1, "other").root) == []
-    assert await names(root=manifest_of(1, "other").root, life=Life(published_at=5)) == ["a.pth"]  # rollback
+    assert await names(root=manifest_of(1, "other").root, attrs=VersionAttributes(published_at=5)) == [
+        "a.pth"
+    ]  # rollback
     assert await names(metadata={"board_type": "square8", "entries": 5}) == []
     assert await names(withdrawn=True) == []
     assert await names(retired=True) == []

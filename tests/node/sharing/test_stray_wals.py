@@ -19,8 +19,8 @@ def test_only_a_commit_keeps_the_pair(tmp_path, written, mtime, is_read):
         os.utime(tmp_path / name, (mtime, mtime))
         return HeldWal(tmp_path, tmp_path / name)
 
-    main, strays = write("b", 10), StrayWals()
-    strays.renamed(main, write("a-wal", 20), main.state())
+    main, unindexed = write("b", 10), StrayWals()
+    unindexed.renamed(main, write("a-wal", 20), main.state())
     write(written, mtime)
-    strays.scanned(tmp_path, {"b": main.state()})
-    assert ("b" in strays.by_name) == is_read
+    unindexed.scanned(tmp_path, {"b": main.state()})
+    assert ("b" in unindexed.by_name) == is_read

@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip.content.order import mirror_series
 from ringgossip.content.parts import parts_of
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save, pack_successors
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.core import Draft
@@ -20,7 +20,10 @@ FULL, THIN = parts_of({"weights": True, "optimizer": True}), parts_of({"weights"
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "end"),
-    [(("1/weights", "2/weights", "2/optimizer"), Life(folder_length=2)), (("1", "2", "3"), Life(parts=FULL))],
+    [
+        (("1/weights", "2/weights", "2/optimizer"), VersionAttributes(folder_length=2)),
+        (("1", "2", "3"), VersionAttributes(parts=FULL)),
+    ],
     ids=["half a folder", "killed save"],
 )
 def test_part_of_a_checkpoint_replaces_nothing(names, end):
@@ -32,9 +35,11 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
         name = names[index]
         content = world.next_content(0, "models", name, MB)
         ticket = world.new_number()
-        life = Life(modified_ns=(1 + index) * 10**9, series=mirror_series("models", name), parts=parts)
+        attrs = VersionAttributes(
+            modified_ns=(1 + index) * 10**9, series=mirror_series("models", name), parts=parts
+        )
         world.submit(
-            0, Draft(ticket, "models", name, MB, content.chunk_size, content.root, {}, life=life), content
+            0, Draft(ticket, "models", name, MB, content.chunk_size, content.root, {}, attrs=attrs), content
         )
         world.run(30.0)
         return world.publications[ticket].record
@@ -69,15 +74,17 @@ def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, i
     def save(author: int, pattern: str, step: int) -> Record:
         name = pattern.format(step)
         content = world.next_content(author, "models", name, MB)
-        life = Life(modified_ns=step * 10**9, series=mirror_series("models", name))
-        draft = Draft(world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, life=life)
+        attrs = VersionAttributes(modified_ns=step * 10**9, series=mirror_series("models", name))
+        draft = Draft(
+            world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, attrs=attrs
+        )
         world.submit(author, draft, content)
         world.run(20.0)
         return world.publications[draft.ticket].record
 
     def expire(author: int, record: Record, successor: Record) -> None:
         node = world.nodes[author]
-        end = Life(expired=True, series=record.series)
+        end = VersionAttributes(expired=True, series=record.series)
         end = end._replace(partners=pack_successors(record.name, [SavedFile.of(successor)] * is_stated))
         give_input(node, node.core.expire, record, end)
         world.run(20.0)
@@ -109,8 +116,10 @@ def test_end_waits_for_a_successor_of_another_author():
 
     def save(author: int, name: str) -> Record:
         content = world.next_content(author, "models", name, MB)
-        life = Life(series=mirror_series("models", name))
-        draft = Draft(world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, life=life)
+        attrs = VersionAttributes(series=mirror_series("models", name))
+        draft = Draft(
+            world.new_number(), "models", name, MB, content.chunk_size, content.root, {}, attrs=attrs
+        )
         world.submit(author, draft, content)
         world.run(20.0)
         return world.publications[draft.ticket].record
@@ -118,7 +127,9 @@ def test_end_waits_for_a_successor_of_another_author():
     old = save(1, "step1/state_1.pt")
     bucket.bytes_per_second = MB / 200
     new = save(0, "step2/state_0.pt")
-    end = Life(expired=True, series=old.series, partners=pack_successors(old.name, [SavedFile.of(new)]))
+    end = VersionAttributes(
+        expired=True, series=old.series, partners=pack_successors(old.name, [SavedFile.of(new)])
+    )
     give_input(world.nodes[1], world.nodes[1].core.expire, old, end)
     world.run(100.0)
     assert not bucket.has(new) and not any(key.endswith(".withdrawn") for key in bucket.objects)
@@ -158,10 +169,12 @@ class SlowLine:
         partners = pack_save(self._last)
         for name, ticket in tickets.items():
             content = contents[name]
-            life = Life(
+            attrs = VersionAttributes(
                 modified_ns=step * 10**9, series=mirror_series("models", name), partners=partners[name]
             )
-            draft = Draft(ticket, "models", name, self.SIZE, content.chunk_size, content.root, {}, life=life)
+            draft = Draft(
+                ticket, "models", name, self.SIZE, content.chunk_size, content.root, {}, attrs=attrs
+            )
             world.submit(0, draft, content)
         world.run(10.0)
         return [world.publications[ticket].record for ticket in tickets.values()]
@@ -169,8 +182,10 @@ class SlowLine:
     def expire(self, files: list[Record], *, is_rotated: bool = True) -> None:
         node = self.world.nodes[0]
         for file in files:
-            end = Life(expired=True, series=file.series, partners=pack_successors(file.name, self._last))
-            give_input(node, node.core.expire, file, end if is_rotated else Life(expired=True))
+            end = VersionAttributes(
+                expired=True, series=file.series, partners=pack_successors(file.name, self._last)
+            )
+            give_input(node, node.core.expire, file, end if is_rotated else VersionAttributes(expired=True))
 
     def restores(self, files: list[Record]) -> bool:
         ends = "".join(key for key in self.bucket.objects if key.endswith(".withdrawn"))

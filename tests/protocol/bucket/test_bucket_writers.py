@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.protocol.bucket import uploads as uploading
 from ringgossip.protocol.core import Draft
@@ -23,8 +23,8 @@ def save(world: World, *, is_joint: bool = True) -> list[Record]:
     tickets = {name: world.new_number() for name in NAMES}
     for name, content in contents.items():
         partners = pack_save([SavedFile(file, contents[file].root, 1) for file in NAMES])[name]
-        life = Life(partners=partners if is_joint else b"")
-        draft = Draft(tickets[name], "models", name, MB, content.chunk_size, content.root, {}, life=life)
+        attrs = VersionAttributes(partners=partners if is_joint else b"")
+        draft = Draft(tickets[name], "models", name, MB, content.chunk_size, content.root, {}, attrs=attrs)
         world.submit(0, draft, content)
     world.run(10.0)
     return [world.publications[ticket].record for ticket in tickets.values()]

@@ -9,7 +9,7 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import BucketError
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.order import mirror_series
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.protocol.bucket.pruning import Chain, removable
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.core import Draft
@@ -97,9 +97,9 @@ def test_older_best_checkpoint_of_a_mirror_replaces_nothing_in_the_bucket() -> N
 
     def save(step: int) -> Record:
         one, ticket = world.next_content(0, "models", f"{step}.pt", MB), world.new_number()
-        life = Life(modified_ns=step * 10**9, series=series)
+        attrs = VersionAttributes(modified_ns=step * 10**9, series=series)
         world.submit(
-            0, Draft(ticket, "models", f"{step}.pt", MB, one.chunk_size, one.root, {}, life=life), one
+            0, Draft(ticket, "models", f"{step}.pt", MB, one.chunk_size, one.root, {}, attrs=attrs), one
         )
         world.run(30.0)
         return world.publications[ticket].record
@@ -107,7 +107,7 @@ def test_older_best_checkpoint_of_a_mirror_replaces_nothing_in_the_bucket() -> N
     best, rotated = save(1), save(2)
     bucket.bytes_per_second = MB / 200
     newest = save(3)
-    give_input(node, node.core.expire, rotated, Life(expired=True, series=series))
+    give_input(node, node.core.expire, rotated, VersionAttributes(expired=True, series=series))
     world.run(100.0)
     assert not bucket.has(newest) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.events import OriginEquivocated
 from ringgossip.protocol.core import Draft
 from ringgossip.protocol.settings import RuleSettings
@@ -23,9 +23,9 @@ def test_last_deliberate_publication_counts(is_leftover, versions, late):
     world.crash(0)
     world.restart(1)
     world.run(20.0)
-    life = Life(modified_ns=1, preexisting=is_leftover)
+    attrs = VersionAttributes(modified_ns=1, preexisting=is_leftover)
     world.run(20.0)
-    publish_with(world, 1, "models", "best", life=life)
+    publish_with(world, 1, "models", "best", attrs=attrs)
     world.restart(0)
     world.run(120.0)
     assert {core(world, i).query.latest("models", "best").origin for i in (0, 1)} == {
@@ -36,12 +36,14 @@ def test_last_deliberate_publication_counts(is_leftover, versions, late):
 @pytest.mark.parametrize("seed", [1, 2, 3])  # Either record may win the tie of sequences.
 def test_leftover_of_a_new_data_folder_gives_way_to_the_earlier_version(seed):
     world = long_world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES), seed=seed)
-    trained = publish_with(world, 0, "models", "best", life=Life(modified_ns=2 * 10**9))
+    trained = publish_with(world, 0, "models", "best", attrs=VersionAttributes(modified_ns=2 * 10**9))
     world.crash(0), world.crash(1)
     world.wipe(0)
     world.restart(0)
     world.run(20.0)
-    publish_with(world, 0, "models", "best", life=Life(modified_ns=1, preexisting=True), revive=False)
+    publish_with(
+        world, 0, "models", "best", attrs=VersionAttributes(modified_ns=1, preexisting=True), revive=False
+    )
     world.restart(1)
     world.run(120.0)
     query = core(world, 1).query
@@ -56,7 +58,7 @@ def test_leftover_gives_way_also_if_the_first_exchange_was_with_another_newcomer
     world.crash(2)
     world.restart(0), world.restart(1)
     world.run(30.0)
-    publish_with(world, 0, "models", "best", life=Life(modified_ns=1, preexisting=True))
+    publish_with(world, 0, "models", "best", attrs=VersionAttributes(modified_ns=1, preexisting=True))
     world.restart(2)
     world.run(120.0)
     assert {core(world, i).query.latest("models", "best").origin for i in range(3)} == {"trainer"}
@@ -73,10 +75,10 @@ def test_unchanged_file_of_a_replaced_author_ends_again(end, since):
         return [world.next_content(0, "models", key.name, KB, None, 1.0, None) for key in keys]
 
     def publish(manifests, is_scan):
-        life = Life(modified_ns=1, preexisting=is_scan, lifetime=300 * (end == "expired"))
+        attrs = VersionAttributes(modified_ns=1, preexisting=is_scan, lifetime=300 * (end == "expired"))
         for key, one in zip(keys, manifests, strict=True):
             content = (one.size, one.chunk_size, one.root, {})
-            draft = Draft(world.new_number(), "models", key.name, *content, revive=not is_scan, life=life)
+            draft = Draft(world.new_number(), "models", key.name, *content, revive=not is_scan, attrs=attrs)
             world.submit(0, draft, one)
         world.run(4.0)
 

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.specs import PeerSpec
@@ -23,12 +23,15 @@ def idle_calls(count: int, lifetime: int) -> int:
         settings=RARE_PROBES,
         check=False,
     )
-    gone, life = Origin("gone", world.authority), Life(1000 * (EPOCH - 2 * DAY), lifetime=lifetime)
+    gone, attrs = (
+        Origin("gone", world.authority),
+        VersionAttributes(1000 * (EPOCH - 2 * DAY), lifetime=lifetime),
+    )
     for node in world.nodes:
         node.disk.put_certificate(gone.signer.certificate.der)
     for number in range(count):
         record = gone.record(
-            manifest_of(1, str(number)), f"{number}.db", cluster=world.authority.cluster, life=life
+            manifest_of(1, str(number)), f"{number}.db", cluster=world.authority.cluster, attrs=attrs
         )
         for node in world.nodes:
             node.disk.put_record(record, ours=False)

@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
@@ -30,10 +30,12 @@ def cluster(old, new, **successor):
     )
 
 
-def save(world, index, *, steps, **life):
+def save(world, index, *, steps, **attrs):
     for step in steps:
         modified = int(world.nodes[index].clock.wall() * 1e9)
-        publish_with(world, index, "models", f"c{step}", life=Life(modified_ns=modified, **life))
+        publish_with(
+            world, index, "models", f"c{step}", attrs=VersionAttributes(modified_ns=modified, **attrs)
+        )
 
 
 def listed(world, index=READER):
@@ -113,8 +115,8 @@ def test_copied_run_is_ordered_by_its_numbers_also_across_a_restart(authors):
     world = cluster(rule(2, authors), TAKES)
     copied = ago(world, 100)
     for index, step in enumerate((10, 11, 8, 9)):
-        life = Life(modified_ns=copied + index * 10**9, preexisting=True)
-        publish_with(world, OLD, "models", f"c{step}", life=life)
+        attrs = VersionAttributes(modified_ns=copied + index * 10**9, preexisting=True)
+        publish_with(world, OLD, "models", f"c{step}", attrs=attrs)
         world.crash(OLD)
         world.restart(OLD)
         world.run(15.0)
@@ -127,7 +129,9 @@ def test_copied_run_is_ordered_by_its_numbers_also_across_a_restart(authors):
 @pytest.mark.parametrize("is_rewritten", [False, True])
 def test_only_a_rewritten_folder_gets_a_new_position(step, is_rewritten):
     def write(step, *files):
-        publish_with(world, OLD, "models", f"c{step}/", life=Life(modified_ns=max(files)[0]), files=files)
+        publish_with(
+            world, OLD, "models", f"c{step}/", attrs=VersionAttributes(modified_ns=max(files)[0]), files=files
+        )
         return files[0]
 
     world = cluster(rule(), TAKES)
@@ -235,8 +239,8 @@ def test_slow_node_finishes_and_keeps_one_checkpoint_until_gc_is_forced():
 
 def test_renamed_file_can_be_rolled_back_before_its_next_version():
     world, key = cluster(TAKES, TAKES), ArtifactKey("models", "old", "best")
-    good = publish_with(world, OLD, "models", "best", life=Life(versions=3))
-    publish_with(world, OLD, "models", "best", life=Life(versions=3))
+    good = publish_with(world, OLD, "models", "best", attrs=VersionAttributes(versions=3))
+    publish_with(world, OLD, "models", "best", attrs=VersionAttributes(versions=3))
     give_input(world.nodes[OLD], core(world, OLD).withdraw, ticket=0, key=key, renamed=True)
     world.run(5.0)
     assert all(row.obstacle for row in request(world, READER, GcRequest()))
@@ -250,7 +254,9 @@ def test_rollback_of_a_pointer_whose_target_has_expired_is_refused():
         save(world, OLD, steps=[step])
         root = core(world, OLD).query.latest("models", f"c{step}").root
         named = Target.of("models", f"c{step}", root.hex())
-        publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
+        publish_with(
+            world, OLD, "models", "latest", attrs=VersionAttributes(versions=3), metadata=named.metadata
+        )
     with pytest.raises(OperationFailed, match="points to c1"):
         request(world, READER, RollbackRequest("models", "latest", 1))
 
@@ -260,7 +266,9 @@ def test_rollback_of_a_pointer_needs_the_content_that_it_named():
     for _ in range(2):
         save(world, OLD, steps=[1], versions=3)
         named = Target.of("models", "c1", core(world, OLD).query.latest("models", "c1").root.hex())
-        publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
+        publish_with(
+            world, OLD, "models", "latest", attrs=VersionAttributes(versions=3), metadata=named.metadata
+        )
     with pytest.raises(OperationFailed, match="points to c1"):
         request(world, READER, RollbackRequest("models", "latest", 1))
     request(world, READER, RollbackRequest("models", "c1", 1))

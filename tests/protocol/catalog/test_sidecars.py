@@ -48,7 +48,7 @@ def test_pin_and_withdrawal_reach_the_bundle():
     catalog, bundle = core(world, 2).machines.catalog, key._replace(name="best.pth.sidecars")
     give_input(world.nodes[0], core(world, 0).pin, ticket=0, key=key, pinned=True)
     world.run(3.0)
-    assert catalog.get(bundle).life.pinned
+    assert catalog.get(bundle).attrs.pinned
     world.withdraw(0, "models", key.name)
     world.run(3.0)
     assert catalog.unlisted(catalog.get(bundle)) == "withdrawn"

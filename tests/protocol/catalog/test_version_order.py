@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.protocol.catalog.authorship import ALONE, Authorship
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
@@ -96,19 +96,45 @@ def test_only_an_explicit_publication_of_unchanged_bytes_takes_the_name_back() -
 @pytest.mark.parametrize(
     ("theirs", "ours", "counts"),
     [
-        (Life(100_000, 50 * SECOND), Life(modified_ns=99 * SECOND, preexisting=True), "bob"),
-        (Life(100_000, 50 * SECOND), Life(modified_ns=101 * SECOND, preexisting=True), "alice"),
-        (Life(100_000, 50 * SECOND), Life(modified_ns=1), "alice"),  # changed after the first scan
-        (Life(), Life(modified_ns=101 * SECOND, preexisting=True), "bob"),  # of an older peer
+        (
+            VersionAttributes(100_000, 50 * SECOND),
+            VersionAttributes(modified_ns=99 * SECOND, preexisting=True),
+            "bob",
+        ),
+        (
+            VersionAttributes(100_000, 50 * SECOND),
+            VersionAttributes(modified_ns=101 * SECOND, preexisting=True),
+            "alice",
+        ),
+        (
+            VersionAttributes(100_000, 50 * SECOND),
+            VersionAttributes(modified_ns=1),
+            "alice",
+        ),  # changed after the first scan
+        (
+            VersionAttributes(),
+            VersionAttributes(modified_ns=101 * SECOND, preexisting=True),
+            "bob",
+        ),  # of an older peer
         # Both found their file at startup: the newer file wins, regardless of start order.
-        (Life(100_000, 50 * SECOND, preexisting=True), Life(0, 51 * SECOND, preexisting=True), "alice"),
-        (Life(100_000, 50 * SECOND, preexisting=True), Life(0, 49 * SECOND, preexisting=True), "bob"),
+        (
+            VersionAttributes(100_000, 50 * SECOND, preexisting=True),
+            VersionAttributes(0, 51 * SECOND, preexisting=True),
+            "alice",
+        ),
+        (
+            VersionAttributes(100_000, 50 * SECOND, preexisting=True),
+            VersionAttributes(0, 49 * SECOND, preexisting=True),
+            "bob",
+        ),
     ],
 )
-def test_leftover_does_not_displace_the_version_that_counts(theirs: Life, ours: Life, counts: str) -> None:
+def test_leftover_does_not_displace_the_version_that_counts(
+    theirs: VersionAttributes, ours: VersionAttributes, counts: str
+) -> None:
     author = Author()
-    author.bob_publishes(sequence=4, stamp=1, life=theirs)
-    assert author.publish(life=ours, revive=False).sequence == 5
+    author.bob_publishes(sequence=4, stamp=1, attrs=theirs)
+    assert author.publish(attrs=ours, revive=False).sequence == 5
     assert author.counts() == counts
     assert author.catalog.conflict("models", "best.pth") is None
 
@@ -116,9 +142,14 @@ def test_leftover_does_not_displace_the_version_that_counts(theirs: Life, ours: 
 def test_first_scan_after_a_restart_waits_for_the_first_exchange() -> None:
     author = Author(informed=False)
     assert author.machine.next_wakeup() == NEVER
-    assert author.machine.publish(replace(draft(), life=Life(modified_ns=1, preexisting=True)), 0.0) == []
+    assert (
+        author.machine.publish(
+            replace(draft(), attrs=VersionAttributes(modified_ns=1, preexisting=True)), 0.0
+        )
+        == []
+    )
     assert author.machine.next_wakeup() == ALONE
     assert author.publish(kind="npz").sequence == 1  # An explicit publication does not wait.
-    author.bob_publishes(life=Life(100_000))
+    author.bob_publishes(attrs=VersionAttributes(100_000))
     author.persist(author.machine.exchange_completed(1.0))
     assert (author.counts(), author.machine.next_wakeup()) == ("bob", NEVER)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.record import EPOCH, Life
+from ringgossip.content.record import EPOCH, VersionAttributes
 from ringgossip.events import TransferStalled
 from ringgossip.protocol.core import Emit
 from ringgossip.wire.messages import GetChunks, GetPages, Interest, NoChunks
@@ -24,7 +24,7 @@ def manifest(sequence, name="games.db", chunks=2):
 
 
 def publish(puller, sequence, name="games.db", kind="games", **fields):
-    fields.setdefault("life", Life(anchor=1))
+    fields.setdefault("attrs", VersionAttributes(anchor=1))
     record = puller.origin.record(manifest(sequence, name), name, kind, sequence=sequence, **fields)
     puller.want(record, AUTHOR)
     return record
@@ -68,11 +68,13 @@ def test_download_keeps_its_turn_once_when_its_version_is_gone(seed):
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        pytest.param({"life": Life(offloaded=True)}, {}, id="offloaded"),
+        pytest.param({"attrs": VersionAttributes(offloaded=True)}, {}, id="offloaded"),
         pytest.param({}, {"metadata": {EPOCH: 2}}, id="begun again"),
         pytest.param({"metadata": {"games_total": 9}}, {"metadata": {"games_total": 1}}, id="fewer games"),
         pytest.param(*[{"name": "best.pth", "kind": "models"}] * 2, id="finished file"),
-        pytest.param(*[{"kind": "files", "life": Life(anchor=1, partners=b"x")}] * 2, id="part of a save"),
+        pytest.param(
+            *[{"kind": "files", "attrs": VersionAttributes(anchor=1, partners=b"x")}] * 2, id="part of a save"
+        ),
     ],
 )
 def test_download_stays_with_a_version_that_the_next_does_not_continue(first, second):

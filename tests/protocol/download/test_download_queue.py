@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.protocol.download.download_queue import DownloadQueue
 from tests.helpers.artifacts import Origin, manifest_of
 
@@ -39,8 +39,8 @@ def test_latest_file_overtakes_a_long_queue_but_no_higher_rank() -> None:
     queue = DownloadQueue(["games"], Random(1))
     for number in range(300):
         queue.put(record(f"old-{number}"), 1, 1)
-    life = Life(modified_ns=10**9, published_at=1000)
-    queue.put(ORIGIN.record(manifest_of(1, "new"), "new", "games", life=life), 1, 2)
+    attrs = VersionAttributes(modified_ns=10**9, published_at=1000)
+    queue.put(ORIGIN.record(manifest_of(1, "new"), "new", "games", attrs=attrs), 1, 2)
     queue.put(record("urgent"), 0, 1)
     taken = names(queue)
     assert taken[0] == "urgent" and "new" in taken[:3] and len(taken) == len(set(taken)) == 302

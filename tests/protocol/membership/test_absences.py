@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.protocol.membership.absences import Absence, Absences, why_spared
 from tests.helpers.artifacts import Origin
 from tests.helpers.stores import manifest_of
@@ -10,8 +10,8 @@ from tests.helpers.stores import manifest_of
 ALICE = Origin()
 
 
-def record(kind: str = "games", published_at: int = 1000, **life: int) -> Record:
-    return ALICE.record(manifest_of(b"x", 65536), "a", kind, life=Life(published_at, **life))
+def record(kind: str = "games", published_at: int = 1000, **attrs: int) -> Record:
+    return ALICE.record(manifest_of(b"x", 65536), "a", kind, attrs=VersionAttributes(published_at, **attrs))
 
 
 def gone_for_an_hour(now: float = 0.0) -> Absences:

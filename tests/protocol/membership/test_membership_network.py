@@ -36,7 +36,7 @@ def watch(net: MemberNetwork) -> None:
     def check(node: Node) -> None:
         for member in node.machine.members():
             belief = (member.boot, member.incarnation, STATE_NAMES.index(member.state))
-            at = (node.number, node.life, member.peer)
+            at = (node.number, node.attrs, member.peer)
             assert belief >= seen.get(at, belief), f"{node.number} went back on {member.name}: {belief}"
             seen[at] = belief
         live = sum(m.state in ("alive", "suspect") for m in node.machine.members())

@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import RankChanged
@@ -77,7 +77,7 @@ def test_winner_and_next_other_content_lead_also_after_a_restart(cluster, kind, 
     "terms", [{"pinned": True}, {"offloaded": True}, {"last_offloaded": 1}, {"versions": 2}]
 )
 def test_what_its_author_asks_to_keep_is_not_outranked(cluster, terms):
-    cluster.save("a", life=Life(published_at=1, **terms))
+    cluster.save("a", attrs=VersionAttributes(published_at=1, **terms))
     for author in "bcd":
         cluster.save(author)
     assert cluster.outranked() == "b"
@@ -118,7 +118,7 @@ def test_torn_save_takes_no_place(cluster):
     (
         cluster.save("a"),
         cluster.save("b"),
-        cluster.save("c", life=Life(published_at=1, partners=partners[NAME])),
+        cluster.save("c", attrs=VersionAttributes(published_at=1, partners=partners[NAME])),
     )
     assert cluster.outranked() == ""
     optimizer = cluster.save("c", name="optimizer.pth")

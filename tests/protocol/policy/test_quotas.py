@@ -8,7 +8,7 @@ import pytest
 import ringgossip
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Quota
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.events import TransferStalled
 from ringgossip.protocol.policy.quotas import Account
 from ringgossip.protocol.settings import RuleSettings
@@ -109,8 +109,10 @@ def test_versions_that_stay_count_in_full() -> None:
     for games in (9, 8, 7):  # Each has fewer games, so its predecessor is kept.
         publish(world, ONE, "a", 100 + games, metadata={"games_total": games})
     for index, versions in ((TWO, 100), (ENROLLED, 2)):
-        author, life = core(world, index), Life(versions=versions)
-        author.publish = lambda draft, now, go=author.publish, life=life: go(replace(draft, life=life), now)
+        author, attrs = core(world, index), VersionAttributes(versions=versions)
+        author.publish = lambda draft, now, go=author.publish, attrs=attrs: go(
+            replace(draft, attrs=attrs), now
+        )
         for size in range(101, 105):
             publish(world, index, "a", size)
     assert held(world) == [

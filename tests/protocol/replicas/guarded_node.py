@@ -2,7 +2,7 @@
 
 from itertools import count
 
-from ringgossip.content.record import Life, make_record
+from ringgossip.content.record import VersionAttributes, make_record
 from ringgossip.protocol.core import RemoveCopy
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
@@ -32,7 +32,7 @@ class Node:
         self.guard = self.m.guard
         self.serial = count(1)
 
-    def sign(self, name="a", kind="models", by="author", metadata=(), withdrawn=False, root=b"", **life):
+    def sign(self, name="a", kind="models", by="author", metadata=(), withdrawn=False, root=b"", **attrs):
         """Return the next record of a name. Its content is new, unless it is a withdrawal."""
         known = next(iter(self.m.catalog.named(kind, name)), None)
         serial = next(self.serial)
@@ -42,7 +42,7 @@ class Node:
             root=known.root if withdrawn else root or serial.to_bytes(32, "little"),
             metadata=dict(metadata),
             signer=self.cores[by].me, cluster="", sign=lambda _: bytes(64), withdrawn=withdrawn,
-            life=Life(**{"published_at": serial} | life),
+            attrs=VersionAttributes(**{"published_at": serial} | attrs),
         )  # fmt: skip
 
     def know(self, *name, **terms):
@@ -56,12 +56,12 @@ class Node:
         )
         return record
 
-    def withdraw(self, record, **life):
-        self.know(record.name, record.kind, record.origin, record.metadata, withdrawn=True, **life)
+    def withdraw(self, record, **attrs):
+        self.know(record.name, record.kind, record.origin, record.metadata, withdrawn=True, **attrs)
         return record
 
-    def count_out(self, record, **life):
-        return self.withdraw(record, expired=True, series=SERIES, **life)
+    def count_out(self, record, **attrs):
+        return self.withdraw(record, expired=True, series=SERIES, **attrs)
 
     def copy_to(self, name, record):
         self.m.replica_map.apply_announcement(Holding(entry_of(record), b""), self.cores[name].me)

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactLost,
@@ -217,7 +217,12 @@ def test_all_learn_at_once_when_the_author_or_a_holder_leaves(world, who) -> Non
 
 @pytest.mark.parametrize(
     "fields",
-    [{"scanned": False}, {"begun_again": True}, {"life": Life(versions=3)}, {"life": Life(offloaded=True)}],
+    [
+        {"scanned": False},
+        {"begun_again": True},
+        {"attrs": VersionAttributes(versions=3)},
+        {"attrs": VersionAttributes(offloaded=True)},
+    ],
     ids=["explicit", "new epoch", "new terms", "offloaded"],
 )
 def test_other_versions_reach_all_at_once(world, fields) -> None:
@@ -237,7 +242,9 @@ def test_version_with_fewer_games_is_not_routine(world) -> None:
 @pytest.mark.parametrize(("lifetime", "is_routine"), [(600, False), (86_400, True)])
 def test_version_is_not_routine_if_the_one_before_expires_soon(world, lifetime, is_routine) -> None:
     for _ in range(2):
-        record = publish_with(world, AUTHOR, "games", KEY.name, scanned=True, life=Life(lifetime=lifetime))
+        record = publish_with(
+            world, AUTHOR, "games", KEY.name, scanned=True, attrs=VersionAttributes(lifetime=lifetime)
+        )
     assert record.is_routine == is_routine
 
 

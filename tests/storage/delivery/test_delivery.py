@@ -17,7 +17,7 @@ import pytest
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import FILE_EPOCH, Life
+from ringgossip.content.record import FILE_EPOCH, VersionAttributes
 from ringgossip.content.sidecars import pack, unpack
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.delivery import batch, contents, delivery, labels, ownership, swapping
@@ -406,7 +406,7 @@ def test_label_does_not_make_a_users_file_ours(site: Site, change: str) -> None:
 
 
 def deliver_as_0_5(site: Site, data: Files) -> None:
-    site.life = Life(modified_ns=1_700_000_000_123_456_789)
+    site.attrs = VersionAttributes(modified_ns=1_700_000_000_123_456_789)
     site.deliver(data, {".sha256": b"1"})
     if not hasattr(os, "listxattr") or not os.listxattr(site.folder):
         pytest.skip("no extended attributes here")

@@ -7,26 +7,28 @@ from pathlib import Path
 import pytest
 
 from ringgossip.node.sharing.selection import Selection
-from ringgossip.storage.files import places
+from ringgossip.storage.files import stored_files
 from ringgossip.storage.files.disk import Handle, Signature
-from ringgossip.storage.files.places import IDLE_SECONDS, OpenFiles, Place, PlaceKind
+from ringgossip.storage.files.stored_files import IDLE_SECONDS, OpenFiles, StoredFile, StoredFileKind
 
 
 def test_only_idle_replicas_are_closed(monkeypatch) -> None:
     now = 0.0
-    monkeypatch.setattr(places, "monotonic", lambda: now)
+    monkeypatch.setattr(stored_files, "monotonic", lambda: now)
 
-    def opened(kind: PlaceKind) -> tuple[Place, Handle]:
-        place = Place(kind, Path(os.devnull), Signature(0, 0, 0, 0), b"", 0)
-        return place, files.put(place, Handle(os.open(os.devnull, os.O_RDONLY)))
+    def opened(kind: StoredFileKind) -> tuple[StoredFile, Handle]:
+        stored = StoredFile(kind, Path(os.devnull), Signature(0, 0, 0, 0), b"", 0)
+        return stored, files.put(stored, Handle(os.open(os.devnull, os.O_RDONLY)))
 
     with closing(OpenFiles()) as files:
-        in_use, of_user, _ = map(opened, (PlaceKind.REPLICA, PlaceKind.USER, PlaceKind.REPLICA))
+        in_use, of_user, _ = map(
+            opened, (StoredFileKind.REPLICA, StoredFileKind.USER, StoredFileKind.REPLICA)
+        )
         now = IDLE_SECONDS
         files.get(in_use[0])
-        new = opened(PlaceKind.REPLICA)
+        new = opened(StoredFileKind.REPLICA)
         assert len(files) == 3
-        assert all(files.get(place) is handle for place, handle in (in_use, of_user, new))
+        assert all(files.get(stored) is handle for stored, handle in (in_use, of_user, new))
 
 
 @pytest.mark.parametrize(
@@ -34,13 +36,13 @@ def test_only_idle_replicas_are_closed(monkeypatch) -> None:
     [("step-1/a.pth", True, False), ("step-1/a.pth", False, True), ("a.pth", True, True)],
 )
 def test_nothing_in_a_subfolder_stays_open_on_nfs(name, is_nfs, stays_open, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(places, "hides_open_files", lambda _: is_nfs)
+    monkeypatch.setattr(stored_files, "hides_open_files", lambda _: is_nfs)
     path = tmp_path / name
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(b"weights")
     with closing(OpenFiles()) as files:
         files.note_shared(tmp_path)
-        with files.get(Place(PlaceKind.USER, path, Signature.of(path.stat()), b"", 0)) as fd:
+        with files.get(StoredFile(StoredFileKind.USER, path, Signature.of(path.stat()), b"", 0)) as fd:
             assert os.pread(fd, 10, 0) == b"weights"
         assert len(files) == stays_open
 

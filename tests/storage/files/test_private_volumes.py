@@ -16,7 +16,7 @@ from ringgossip.storage.files.private_folders import stated
 from ringgossip.storage.holdings.whole_copies import why_whole
 from ringgossip.storage.incoming import spares
 from ringgossip.storage.store import Store
-from ringgossip.storage.upkeep.probe import Facilities, PrivateVolumes, probe
+from ringgossip.storage.upkeep.probe import PrivateVolumes, VolumeCapabilities, probe
 from tests.helpers.four_versions import DATA, download, replica, version
 
 pytestmark = pytest.mark.linux
@@ -34,13 +34,13 @@ def private(folder):
 
 
 def test_probe_finds_what_works_and_leaves_nothing(tmp_path):
-    assert probe(tmp_path) == Facilities(has_leases=True, has_events=True, has_free_holes=True)
+    assert probe(tmp_path) == VolumeCapabilities(has_leases=True, has_events=True, has_free_holes=True)
     assert not list(tmp_path.iterdir())
 
 
 def test_volume_with_an_inode_for_each_name_stays_unknown(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "link", shutil.copy)
-    assert probe(tmp_path) == Facilities(has_free_holes=True)
+    assert probe(tmp_path) == VolumeCapabilities(has_free_holes=True)
     with private(tmp_path):
         assert openers.why_readers_are_unknown(tmp_path)
 

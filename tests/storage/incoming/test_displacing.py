@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.errors import StoreError
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.store import Store
@@ -19,7 +19,9 @@ def get(store: Store, name: str, when: int, sequence: int = 1) -> Record:
     """Receive a file or folder, and check that it can be read under its name."""
     text = name.encode()
     data = folder_content({"inner": text}, CHUNK) if name.endswith("/") else text
-    record, _ = receive(store, data, name, sequence, life=Life(published_at=when), chunk_size=CHUNK)
+    record, _ = receive(
+        store, data, name, sequence, attrs=VersionAttributes(published_at=when), chunk_size=CHUNK
+    )
     path = store.data / "replicas/models/alice" / name
     assert (path / "inner" if record.is_folder else path).read_bytes() == text
     return record

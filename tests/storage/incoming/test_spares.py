@@ -27,11 +27,11 @@ SIZE = 8 * MIB + 5000
 FIRST = content(SIZE)
 
 
-def changed(data: bytes, *places: int) -> bytes:
+def changed(data: bytes, *stored_files: int) -> bytes:
     """Return `data` with the bytes at the given offsets inverted."""
     new = bytearray(data)
-    for place in places:
-        new[place] ^= 0xFF
+    for stored in stored_files:
+        new[stored] ^= 0xFF
     return bytes(new)
 
 
@@ -105,9 +105,9 @@ def test_from_the_third_version_on_only_blocks_that_differ_are_written(
     assert sum(written) == 3 * 4096
 
 
-def flip(path: Path, place: int) -> None:
+def flip(path: Path, stored: int) -> None:
     with path.open("r+b") as file:
-        os.pwrite(file.fileno(), changed(os.pread(file.fileno(), 1, place), 0), place)
+        os.pwrite(file.fileno(), changed(os.pread(file.fileno(), 1, stored), 0), stored)
 
 
 def begin_third(receiver: Receiver) -> Record:
@@ -245,8 +245,8 @@ def test_a_spare_outlives_a_restart(tmp_path: Path, written: list[int]) -> None:
         fill(store, record, manifest, THIRD)
         path = store.finalise(record)
         assert sum(written) == 3 * 4096
-        place = store._holdings.table.version(record)
-        assert place is not None and place.verified is None
+        stored = store._holdings.table.version(record)
+        assert stored is not None and stored.verified is None
         assert path.read_bytes() == read_all(store, record) == THIRD
 
 
@@ -261,15 +261,15 @@ def stopped_with_spare(data: Path) -> tuple[Path, Path]:
 def reusable_chunks(store: Store, data: bytes, sequence: int) -> int:
     """Receive a version; return how many chunks its download had at the start, without reading any."""
     manifest = manifest_of(data, CHUNK)
-    record, before = record_of(manifest, "games.bin", sequence), store._holdings.table.all_places()
+    record, before = record_of(manifest, "games.bin", sequence), store._holdings.table.all_files()
     store.reserve(record)
     have, _ = store.begin_partial(record, manifest)
     list(store.copy_local(record.root))
     for index in range(manifest.chunk_count):
         store.verify_and_write(record.root, index, memoryview(data)[index * CHUNK :][:CHUNK], None)
     assert store.finalise(record).read_bytes() == data
-    for place in before:
-        store.drop(place.records[0])
+    for stored in before:
+        store.drop(stored.records[0])
     return have.bit_count()
 
 
@@ -383,10 +383,10 @@ def test_with_reflinks_a_clone_is_updated_and_no_spare_is_kept(
     with Store.open(tmp_path / "data") as store:
         receiver = Receiver(store)
         receiver.receive(FIRST)
-        for data, places in ((SECOND, 2), (THIRD, 1)):
+        for data, stored_files in ((SECOND, 2), (THIRD, 1)):
             written.clear()
             receiver.receive(data)
-            assert sum(written) == places * 4096
+            assert sum(written) == stored_files * 4096
             assert receiver.spares == []
 
 

@@ -4,7 +4,7 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from ringgossip.content.archive import End, entry_for
+from ringgossip.content.archive import ArchiveReason, entry_for
 from ringgossip.content.record import Record
 from ringgossip.storage.store import Store
 from tests.helpers.artifacts import Origin, manifest_of
@@ -17,7 +17,7 @@ def ended(name: str, sequence: int = 2, **more: object) -> Record:
 
 
 def archive(store: Store, *records: Record) -> list[Record]:
-    return store.archive.write([(one, entry_for(one, "games", End.WITHDRAWN)) for one in records])
+    return store.archive.write([(one, entry_for(one, "games", ArchiveReason.WITHDRAWN)) for one in records])
 
 
 def test_archived_records_are_not_restored_but_can_be_read(tmp_path: Path, monkeypatch) -> None:

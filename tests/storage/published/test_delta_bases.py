@@ -6,10 +6,10 @@ import pytest
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.record import Life, Record
-from ringgossip.storage.files import places
-from ringgossip.storage.files.places import Place, PlaceKind
-from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.storage.files import stored_files
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
+from ringgossip.storage.holdings.table import StoredFiles
 from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
 from tests.helpers.artifacts import Origin, manifest_of
@@ -39,7 +39,7 @@ def test_file_that_is_replaced_after_a_restart_is_still_a_base(model: Path, tmp_
 
 @pytest.mark.parametrize(("is_nfs", "open_files"), [(False, 1), (True, 0)])
 def test_base_is_closed_where_it_would_block_a_rotation(model, tmp_path, monkeypatch, is_nfs, open_files):
-    monkeypatch.setattr(places, "hides_open_files", lambda _: is_nfs)
+    monkeypatch.setattr(stored_files, "hides_open_files", lambda _: is_nfs)
     with Store.open(tmp_path / "data") as store:
         store._holdings.files.note_shared(tmp_path / "run")
         assert len(store._holdings.files) == open_files
@@ -47,13 +47,14 @@ def test_base_is_closed_where_it_would_block_a_rotation(model, tmp_path, monkeyp
 
 def test_base_of_a_new_step_is_the_one_saved_last_not_the_one_that_arrived_last() -> None:
     def step(number: int) -> Record:
-        life = Life(published_at=1000 * number)
-        return Origin().record(manifest_of(100, str(number)), f"step-{number}/net.bin", "models", life=life)
+        attrs = VersionAttributes(published_at=1000 * number)
+        return Origin().record(manifest_of(100, str(number)), f"step-{number}/net.bin", "models", attrs=attrs)
 
-    table = PlaceTable()
+    table = StoredFiles()
     for record in map(step, (2, 4, 3)):
         signature = Signature(0, 0, 0, 0)
         table.link(
-            record, Place(PlaceKind.REPLICA, Path(record.name), signature, record.root, record.chunk_size)
+            record,
+            StoredFile(StoredFileKind.REPLICA, Path(record.name), signature, record.root, record.chunk_size),
         )
-    assert [place.root for place in table.relatives(step(5))] == [step(number).root for number in (4, 3, 2)]
+    assert [stored.root for stored in table.relatives(step(5))] == [step(number).root for number in (4, 3, 2)]

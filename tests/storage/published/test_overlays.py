@@ -247,5 +247,5 @@ def test_snapshot_that_was_written_again_stays_unless_the_disk_fills(
         rewrite(source, "= 7")
         record = publish(store, source, "games", sequence=sequence)
         store.overlays.shed(record, source, lambda: True)
-        places = store.overlays.survey()
-    assert (record in places) == is_filling
+        stored_files = store.overlays.survey()
+    assert (record in stored_files) == is_filling

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.policy.persisted_flags import EVICTED
 from ringgossip.storage.published import sources
 from ringgossip.storage.store import Store
@@ -31,9 +31,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def test_a_replica_gets_the_time_of_its_source_also_when_only_that_changed(store: Store) -> None:
-    first, path = receive(store, SHARD, life=Life(modified_ns=5 * 10**9))
+    first, path = receive(store, SHARD, attrs=VersionAttributes(modified_ns=5 * 10**9))
     assert path.stat().st_mtime == 5 and store.is_intact(first)
-    second = record_of(manifest_of(SHARD), sequence=2, life=Life(modified_ns=6 * 10**9))
+    second = record_of(manifest_of(SHARD), sequence=2, attrs=VersionAttributes(modified_ns=6 * 10**9))
     assert store.finalise(second).stat().st_mtime == 6 and store.is_intact(second)
 
 
@@ -41,7 +41,9 @@ def test_all_files_of_a_folder_get_that_time_and_a_version_sharing_them_stays_in
     records = []
     for number in (1, 2):
         data = folder_content({"shard": SHARD, "step": bytes([number])}, MIB)
-        record, path = receive(store, data, "ckpt/", number, life=Life(modified_ns=number * 10**9))
+        record, path = receive(
+            store, data, "ckpt/", number, attrs=VersionAttributes(modified_ns=number * 10**9)
+        )
         assert [file.stat().st_mtime for file in path.iterdir()] == [number, number]
         records.append(record)
     assert all(map(store.is_intact, records))

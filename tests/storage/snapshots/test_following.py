@@ -79,16 +79,16 @@ class Live:
             database.executescript(f"{FILL}; PRAGMA journal_mode=WAL")
         self.states, self.base, self.base_hashes = [rows(self.model)], b"", b""
         self.during, self.chunks_read, self.hold = [], 0, False
-        gather = changes.Gathering._gather
+        gather = changes.DeltaWriter._gather
 
-        def disturbed(gathering, state, target, parts, check):
+        def disturbed(delta_writer, state, target, parts, check):
             self.chunks_read += sum(map(len, parts))
-            gather(gathering, state, target, parts, check)
+            gather(delta_writer, state, target, parts, check)
             if self.during:
                 self.during.pop(0)()
 
         monkeypatch.setattr(changes, "READERS", 1)
-        monkeypatch.setattr(changes.Gathering, "_gather", disturbed)
+        monkeypatch.setattr(changes.DeltaWriter, "_gather", disturbed)
 
     def run(self, *steps, worker=0, notice=lambda: True):
         for step in steps:

@@ -13,7 +13,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import following, process
 from ringgossip.storage.snapshots import source as snapshot_source
-from ringgossip.storage.snapshots.changes import Gathering
+from ringgossip.storage.snapshots.changes import DeltaWriter
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.source import copy_database
 from tests.helpers.release_cases import at_release
@@ -257,7 +257,7 @@ def test_full_copy_is_made_without_a_direct_sqlite_reader(
     """This is the case when SQLite is built into Python, and the system has no library."""
     monkeypatch.setattr(snapshot_source, "can_read", lambda: False)
     target = tmp_path / "copy"
-    monkeypatch.delattr(Gathering, "gather")
+    monkeypatch.delattr(DeltaWriter, "gather")
     process.take_snapshot(str(source), str(target), CHUNK, 1.0, 1.0, 0, False, False, "", b"", b"")
     following.forget(source)
     assert target.stat().st_size == source.stat().st_size

@@ -468,7 +468,7 @@ def test_wal_reset_during_the_copy_is_copied_again(tmp_path: Path, monkeypatch: 
     assert snapshot_source._copy_journal(wal, copy)
     assert copy.read_bytes() == wal.read_bytes()
     restarts = 1000
-    with pytest.raises(snapshot_source.Again, match="faster than it can be copied"):
+    with pytest.raises(snapshot_source.RetryLater, match="faster than it can be copied"):
         snapshot_source._copy_journal(wal, copy)
 
 

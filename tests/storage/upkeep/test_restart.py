@@ -19,11 +19,11 @@ def test_restart_hashes_no_unchanged_file(tmp_path: Path, files: int) -> None:
     with Store.open(tmp_path / "data") as store:
         number = store.restored.store
         rows = []
-        for place in range(files):
-            path = folder / f"{place}.bin"
+        for stored in range(files):
+            path = folder / f"{stored}.bin"
             path.touch()
             # The indexed content differs from the file's, so hashing the file would change the root.
-            manifest = manifest_of(b"%d" % place)
+            manifest = manifest_of(b"%d" % stored)
             signature = Signature.of(path.stat())
             record = record_of(manifest, path.name, store=number)
             source = tables.SourceRow(signature.pack(), manifest.root, {}, ())

@@ -32,7 +32,7 @@ def later_files(m: Machines, save: list[Record]) -> list[Record]:
     kind = save[0].kind
     saved_at = _time_of(save)
     restored_names = dict.fromkeys(record.name for record in save)
-    later_names = {record.name for record in m.catalog.listed(kind) if record.life.published_at > saved_at}
+    later_names = {record.name for record in m.catalog.listed(kind) if record.attrs.published_at > saved_at}
     later_names.difference_update(restored_names)
 
     in_replaced_saves = later_names & _names_in_current_saves(m, kind, restored_names)
@@ -44,7 +44,7 @@ def later_files(m: Machines, save: list[Record]) -> list[Record]:
         current = m.catalog.latest(kind, name)
         if current is None or is_bundle(current):
             continue
-        if current.life.published_at > saved_at:
+        if current.attrs.published_at > saved_at:
             files.append(current)
     return files
 
@@ -94,7 +94,7 @@ def warnings_of(m: Machines, save: list[Record], later: list[Record], deadline: 
 
 
 def _time_of(save: list[Record]) -> int:
-    return max(record.life.published_at for record in save)
+    return max(record.attrs.published_at for record in save)
 
 
 def _warning(record: Record, known: list[KeptVersion], saved_at: int) -> str:
@@ -128,7 +128,7 @@ def _had_ended_by(version: KeptVersion, moment: int) -> bool:
 
 def _how_to_remove(record: Record) -> str:
     """Return the instruction that ends a name, which depends on how it was published."""
-    is_from_mirror = is_committed(record) or is_mirrored(record) or bool(record.life.partners)
+    is_from_mirror = is_committed(record) or is_mirrored(record) or bool(record.attrs.partners)
     if is_rollback(record) or not is_from_mirror:
         command = f"ringgossip withdraw {quoted(record.key.text)}"
         return f"run `{command}` on {record.origin}, which ends its history, and delete the readers' copies"

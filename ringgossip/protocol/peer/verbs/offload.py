@@ -6,7 +6,7 @@ answer is the permission to delete the file.
 
 from typing import Final
 
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life
+from ringgossip.content.record import NO_ATTRS, ArtifactKey, VersionAttributes
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
@@ -27,10 +27,10 @@ _RESEND_INTERVAL: Final = 1.0  # seconds until requests that got no answer are c
 def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     """Return the nodes, and perhaps the bucket, that could verify a copy; or raise `OperationFailed`."""
     newest = m.catalog.get(key)
-    life = NO_LIFE
+    attrs = NO_ATTRS
     if newest is not None and not newest.withdrawn:
-        life = newest.life
-    _require_cluster_keeps_content(m, key, life, force)
+        attrs = newest.attrs
+    _require_cluster_keeps_content(m, key, attrs, force)
     eligible = m.verification.eligible_members(key.kind, newest)
     verifiers = [node.name for node in eligible]
     disks = len({node.failure_domain for node in eligible})
@@ -55,7 +55,7 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
     key = record.key
     copies = request.copies
     deadline = m.tasks.now + request.timeout
-    _require_cluster_keeps_content(m, key, record.life, request.force, request.root)
+    _require_cluster_keeps_content(m, key, record.attrs, request.force, request.root)
     verifiers = plan(m, key, copies, request.force)
     needs_bucket = BUCKET_NAME in verifiers
     copies_on_nodes = copies - 1 if needs_bucket else copies
@@ -76,7 +76,7 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
                     # The next file of this name will lack these games, so it must not replace them.
                     yield Pause(m.flags.mark_detached(key, record.sequence), now)
                     continue  # The state may have changed during the pause.
-                _require_cluster_keeps_content(m, key, record.life, request.force, request.root)
+                _require_cluster_keeps_content(m, key, record.attrs, request.force, request.root)
                 return sorted(holders)
             if now >= deadline:
                 raise TimedOut(
@@ -92,10 +92,10 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
 
 
 def _require_cluster_keeps_content(
-    m: Machines, key: ArtifactKey, life: Life, force: bool, root: bytes | None = None
+    m: Machines, key: ArtifactKey, attrs: VersionAttributes, force: bool, root: bytes | None = None
 ) -> None:
     """Raise `OperationFailed` if the cluster would not keep the file's content. `force` accepts an expiry."""
-    may_expire = not force and m.retention_rules.will_expire(key, life)
+    may_expire = not force and m.retention_rules.will_expire(key, attrs)
     obstacle = m.guard.offload_obstacle(key, may_expire, root)
     if obstacle:
         raise OperationFailed(obstacle)

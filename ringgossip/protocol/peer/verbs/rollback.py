@@ -89,7 +89,7 @@ def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:
     names = []
     for other in m.catalog.with_root(replaced.kind, replaced.root):
         is_current = other == m.catalog.latest(other.kind, other.name)
-        first_valid_sequence = other.life.since + 1  # Earlier versions were withdrawn, or have expired.
+        first_valid_sequence = other.attrs.since + 1  # Earlier versions were withdrawn, or have expired.
         has_older_version = other.sequence > first_valid_sequence
         if is_current and has_older_version:
             names.append(other.name)
@@ -368,8 +368,8 @@ def _roll_back_checksum(m: Machines, ticket: int, slot: Slot, bundle: Record, de
         return
     candidates = yield from versions.find_near(m, slot, bundle, deadline)
     # A bundle has the time of its newest sidecar.
-    earlier = (record for record in candidates if record.life.modified_ns <= bundle.life.modified_ns)
-    checksum = max(earlier, key=lambda record: record.life.modified_ns, default=None)
+    earlier = (record for record in candidates if record.attrs.modified_ns <= bundle.attrs.modified_ns)
+    checksum = max(earlier, key=lambda record: record.attrs.modified_ns, default=None)
     if checksum is not None and not _is_current_content(m, checksum):
         yield from _fetch_if_only_in_bucket(m, checksum, deadline)
         yield from _publish(m, ticket, checksum, current, deadline)

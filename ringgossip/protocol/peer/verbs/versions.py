@@ -60,7 +60,7 @@ def find(
 
 def find_near(m: Machines, slot: Slot, target: Record, deadline: float) -> Task[list[Record]]:
     """Return a name's available versions, after recalling those from the time of `target` from the trash."""
-    query = _trash_query(slot, near=max(1, target.life.published_at))  # 0 would mean that no time is given.
+    query = _trash_query(slot, near=max(1, target.attrs.published_at))  # 0 would mean that no time is given.
     yield from _recall_from_trash(m, slot, query, deadline)
     available = yield from find(m, slot, deadline, across_ends=True)
     return [record for record, _holders in available]
@@ -75,7 +75,7 @@ def _trash_query(slot: Slot, sequence: int = 0, *, near: int = 0) -> HistoryWant
 def _recall_from_trash(m: Machines, slot: Slot, query: HistoryWanted, deadline: float) -> Task[None]:
     """Have the members put the versions that match `query` back into their inventories."""
     governing_records = (m.catalog.record_governing_history(newest) for newest in m.choice.records(slot))
-    keeps_history = any(record.life.history_from for record in governing_records)
+    keeps_history = any(record.attrs.history_from for record in governing_records)
     if keeps_history:
         yield from _survey_trash(m, query, deadline)
 
@@ -136,7 +136,7 @@ def merge_listings(
     for record, holders in announced:
         row = unannounced.pop((record.key, record.sequence), None)
         if row is None:
-            published_at = record.life.published_at
+            published_at = record.attrs.published_at
             row = KeptVersion(record.key, record.sequence, record.size, published_at, ended_at=0, holders=[])
         all_holders = list(dict.fromkeys(holders + row.holders))
         announced_rows.append(row._replace(holders=all_holders))

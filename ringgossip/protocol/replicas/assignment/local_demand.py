@@ -130,7 +130,7 @@ class LocalDemand:
 
     def has_offloaded(self, record: Record) -> bool:
         """Return whether `offload` has deleted our own file of this version."""
-        return record.origin == self._name and record.life.offloaded and self._flags.is_evicted(record)
+        return record.origin == self._name and record.attrs.offloaded and self._flags.is_evicted(record)
 
     def may_receive(self, record: Record) -> Verdict:
         """Check eligibility against current disk usage, before space is reserved for a version."""

@@ -25,7 +25,7 @@ from ringgossip._base.text import bytes_text, count_text
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, deleted_between, deleted_share, descent
 from ringgossip.content.extracts import extract_name, is_extract
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
@@ -79,7 +79,7 @@ class Extraction:
         *,
         guard: Guard,
         may_publish: Callable[[str, str], bool],
-        end: Callable[[Record, Life, float], Out],
+        end: Callable[[Record, VersionAttributes, float], Out],
         caught_up: Callable[[], bool],
     ) -> None:
         self._context = context
@@ -123,9 +123,9 @@ class Extraction:
             return False  # Likewise if only this record has ended, as when its own lifetime has passed.
         if record.sequence >= newest.sequence or descent(record, newest) is Descent.FORKED:
             return False  # The author was restored from a backup, and has yet to learn of this version.
-        if newest.life.versions > 1 and len(self._later_versions(record)) < newest.life.versions:
+        if newest.attrs.versions > 1 and len(self._later_versions(record)) < newest.attrs.versions:
             return False  # It is among the last N of `versions: N`.
-        is_pinned = newest.life.pinned or self._context.flags.is_pinned(record.key)
+        is_pinned = newest.attrs.pinned or self._context.flags.is_pinned(record.key)
         return not is_pinned
 
     def _later_versions(self, record: Record) -> list[Record]:
@@ -362,7 +362,7 @@ class Extraction:
             ending = self._context.endings.source_end_reason(record)
             if ending:
                 has_expired = ending is Unlisted.EXPIRED
-                out += self._end_artifact(record, Life(expired=has_expired), now)
+                out += self._end_artifact(record, VersionAttributes(expired=has_expired), now)
         return out
 
 

@@ -56,7 +56,7 @@ _HEADROOM: Final = 0.1
 # replace it. Downloads of new games pause until then.
 _MAX_OVERDRAFTS: Final = 4  # per database and hour
 _NEARLY_FULL: Final = 2**29  # If a copy would leave this many bytes free, it did not fail for lack of space.
-_HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
+_HOUR: Final = 3_600_000  # in the milliseconds of `VersionAttributes.published_at`
 _WARNING_TIME: Final = 24 * _HOUR
 _MAX_DATABASES: Final = 10_000
 _ACCEPT: Final = ""  # the answer to an offer that has no code of refusal
@@ -70,7 +70,7 @@ _TOO_OFTEN: Final = Obstacle(
 
 
 class _Database:
-    """What has recently happened to one database. Times are `Life.published_at` values, not our clock's."""
+    """What has recently happened to one database. Times are `attrs.published_at` values, not our clock's."""
 
     def __init__(self) -> None:
         self.keeping: Record | None = None  # the version that the last decision kept
@@ -143,7 +143,7 @@ class HiddenDeletions:
         then their only copy. Returns the effects that queue it for being sent.
         """
         # Every version from the sequence `deleted_since` up to `replaced` has all the deleted games.
-        if self._unsent_versions.is_sent(successor.key, successor.life.deleted_since):
+        if self._unsent_versions.is_sent(successor.key, successor.attrs.deleted_since):
             return []  # Another node has received one of those versions, and keeps the games.
         if self._versions.keeps_visible_as_predecessor(successor):
             return self._hand_over(replaced)
@@ -248,7 +248,7 @@ class HiddenDeletions:
             database.not_kept = Loss(successor, obstacle)
             return
         if not self._rules.fits(successor.kind, successor.size):
-            database.overdrafts.append(successor.life.published_at)
+            database.overdrafts.append(successor.attrs.published_at)
         database.keeping = replaced
         self._versions.keep_when_superseded(replaced)
 
@@ -327,7 +327,7 @@ class HiddenDeletions:
         database = self._databases.get(record.key)
         if database is not None and database.keeping == visible:
             database.keeping = None
-            database.failed_at = record.life.published_at
+            database.failed_at = record.attrs.published_at
             self._versions.cancel_keeping(visible)
 
     def problems(self) -> list[Problem]:
@@ -337,7 +337,7 @@ class HiddenDeletions:
             loss = database.missed.latest_loss(database.not_kept)
             if visible is None or loss is None:
                 continue
-            if _is_published_within(_WARNING_TIME, loss.record.life.published_at, visible):
+            if _is_published_within(_WARNING_TIME, loss.record.attrs.published_at, visible):
                 return [warning_about(key, loss)]
         return []
 
@@ -359,4 +359,4 @@ def _may_add_games(record: Record, others: list[Record]) -> bool:
 
 def _is_published_within(span: int, time: int, record: Record) -> bool:
     """Return whether `record` was published less than `span` milliseconds before or after `time`."""
-    return abs(record.life.published_at - time) < span
+    return abs(record.attrs.published_at - time) < span

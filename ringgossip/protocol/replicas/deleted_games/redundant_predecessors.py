@@ -78,7 +78,7 @@ class RedundantPredecessors:
         reasons = self._why_kept | self._why_not_compared
         kept = []
         for record in self._predecessors():
-            if record.life.offloaded:
+            if record.attrs.offloaded:
                 kept.append((record, _OFFLOADED))
             else:
                 kept.append((record, reasons.get(record, NOT_COMPARED)))
@@ -87,7 +87,7 @@ class RedundantPredecessors:
     def _predecessors(self) -> list[Record]:
         """Return the predecessors of files that change in place (`live` kinds), and the offloaded ones."""
         predecessors = self._versions.predecessors()
-        return [record for record in predecessors if KINDS[record.kind].live or record.life.offloaded]
+        return [record for record in predecessors if KINDS[record.kind].live or record.attrs.offloaded]
 
     def wake(self, now: float) -> Out:
         """Begin a round, or continue it after a removal."""
@@ -186,7 +186,7 @@ class RedundantPredecessors:
         if cause is Cause.OUTLIVED:
             yield self._propose_removal(record, cause, "it has expired")
             return
-        if record.life.offloaded or record.is_folder:
+        if record.attrs.offloaded or record.is_folder:
             self._why_kept[record] = WhyKept(FORKED)  # Neither is ever compared.
             return
         twin = rotated_files.identical_file(record)

@@ -21,7 +21,7 @@ _MAX_VISITED: Final = 64  # files that it considers
 
 
 def _modified_ns(record: Record) -> int:
-    return record.life.modified_ns
+    return record.attrs.modified_ns
 
 
 def _expires_sooner(record: Record, *, than: Record) -> bool:
@@ -87,7 +87,7 @@ class RotatedFiles:
         if _expires_sooner(other, than=predecessor):
             return False
         # Only the later of two predecessors can replace the other, so that every holder keeps the same one.
-        is_later = other.life.published_at > predecessor.life.published_at
+        is_later = other.attrs.published_at > predecessor.attrs.published_at
         is_later_predecessor = self._versions.is_predecessor(other) and is_later
         will_stay = is_later_predecessor or self._versions.visible(other.key) == other
         return will_stay and self._guard.causes.can_stand_in(other, predecessor)

@@ -71,7 +71,7 @@ class ExpiredDownloads:
         wanted = self._transfer.wanted(key)
         newest = self._catalog.get(key)
         never_resumes = (
-            newest is not None and self._catalog.is_rotated_out(newest) and not newest.life.renamed
+            newest is not None and self._catalog.is_rotated_out(newest) and not newest.attrs.renamed
         )
         out = self._transfer.ended(key, now)
         if wanted is not None and never_resumes:

@@ -119,7 +119,7 @@ class Expiry:
             self._to_sweep[record.key] = None
         elif not self._last_of_series or not record.series:
             return  # No expired checkpoint waits for a successor, or this is no checkpoint.
-        if record.withdrawn and record.life.partners:
+        if record.withdrawn and record.attrs.partners:
             delay = _SHORT_SWEEP_DELAY  # All files of a save end in one message.
         else:
             delay = _SWEEP_DELAY

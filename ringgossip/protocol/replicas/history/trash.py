@@ -18,9 +18,9 @@ the trash and in the inventory.
 | recalled | yes | yes | trashed when its lease ends; barred if `delete` comes first |
 | barred | yes | no, and may not enter | deleted when its last claim ends |
 
-The author decides which versions may be kept (`Life.history_from`), and `trash_order.py` which go first. A
-*save*, the files that a program wrote together, is deleted whole. The manual's "history" is the trash plus
-the copies that `undo_copies.py` keeps outside the budget.
+The author decides which versions may be kept (`VersionAttributes.history_from`), and `trash_order.py` which
+go first. A *save*, the files that a program wrote together, is deleted whole. The manual's "history" is the
+trash plus the copies that `undo_copies.py` keeps outside the budget.
 
 A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
 `sequence` the version number, and `root` the hash of the content.
@@ -161,7 +161,7 @@ class Trash:
         # This is `newest`, or another trainer's expiry of it.
         latest_change = self._catalog.record_governing_history(newest)
         later.append(latest_change)
-        return min(version.life.published_at for version in later)
+        return min(version.attrs.published_at for version in later)
 
     def would_accept(self, record: Record) -> bool:
         """Return whether a version that is about to be removed goes into the trash instead.
@@ -183,7 +183,7 @@ class Trash:
         held = self._versions.held_with_claims(record.key)
         if any(other.root == record.root and other.sequence > record.sequence for other in held):
             return False  # A pin or a rollback has published the same content as a later version.
-        if newest.life.renamed and newest.root == record.root:
+        if newest.attrs.renamed and newest.root == record.root:
             return False  # It lives on under its new name.
         if KINDS[record.kind].live:
             # Such a file is published again and again as it grows, like a log. One version is enough.
@@ -197,7 +197,7 @@ class Trash:
             deletion_sequence = newest.sequence
         else:
             # The name may be in use again. Its records then have the sequence of the last deletion.
-            deletion_sequence = newest.life.since
+            deletion_sequence = newest.attrs.since
         if record.sequence > deletion_sequence:
             return False
         return not any(record.sequence < other.sequence <= deletion_sequence for other in held)
@@ -280,7 +280,7 @@ class Trash:
         """
         self._note_end_time(newest)
         unlisted = self._catalog.unlisted(newest)
-        has_same_history = before is not None and before.life.history_from == newest.life.history_from
+        has_same_history = before is not None and before.attrs.history_from == newest.attrs.history_from
         if not unlisted and has_same_history:
             return []  # An ordinary new version: the author lets us keep the same old ones as before.
         if unlisted is Unlisted.RETIRED:
@@ -297,7 +297,7 @@ class Trash:
         our_copy = self._versions.visible(newest.key)
         if our_copy is None:
             return
-        author_allows_history = change.life.history_from != 0
+        author_allows_history = change.attrs.history_from != 0
         if not author_allows_history:
             return
         if not change.withdrawn:
@@ -306,7 +306,7 @@ class Trash:
             if KINDS[newest.kind].live:
                 return  # A growing file, such as a log, is kept only when it is deleted.
         if our_copy not in self._noted_end_times:
-            put_newest(self._noted_end_times, our_copy, change.life.published_at, MAX_FILES)
+            put_newest(self._noted_end_times, our_copy, change.attrs.published_at, MAX_FILES)
 
     def on_disk_measured(self, disk: DiskUse | None, now: float) -> None:
         """Handle a new reading of the disk."""

@@ -40,7 +40,7 @@ class EndedSave:
         """Add a file."""
         self.files[record] = None
         self.size += record.size
-        self.saved_at = max(self.saved_at, record.life.published_at)
+        self.saved_at = max(self.saved_at, record.attrs.published_at)
         if record.expires_at:
             self.expires_at = min(self.expires_at, record.expires_at)
 

@@ -167,7 +167,7 @@ class TrashQueries:
 
     def _row_of(self, record: Record) -> HistoryRow:
         ended_at = self._trash.ended_at(record)
-        return record.origin, record.name, record.sequence, record.size, record.life.published_at, ended_at
+        return record.origin, record.name, record.sequence, record.size, record.attrs.published_at, ended_at
 
     def _matches_in_trash(self, query: HistoryWanted) -> list[Record]:
         """Return the versions in our trash that match a query's kind, name and origin."""
@@ -250,7 +250,7 @@ def _selected_by_recall(query: HistoryWanted, records: list[Record]) -> list[Rec
     """Return the versions that have a recall's sequence or, if it has none, are nearest to its time."""
     if query.sequence:
         return [record for record in records if record.sequence == query.sequence]
-    by_distance = sorted(records, key=lambda record: abs(record.life.published_at - query.near))
+    by_distance = sorted(records, key=lambda record: abs(record.attrs.published_at - query.near))
     return by_distance[:_NEAREST]
 
 

@@ -2,8 +2,8 @@
 
 A trainer overwrites `best.pth` with a broken model, or deletes `step-100.pth` from a *mirror* (a shared
 folder whose deletions are replicated too). Its node cannot know whether that was a mistake, so it marks the
-change as `Life.undoable`. Each node that had received the old file then keeps it as an *undo copy*, for
-`versions`, `wait --version` and `rollback`. An undo copy is one of two things:
+change as `VersionAttributes.undoable`. Each node that had received the old file then keeps it as an *undo
+copy*, for `versions`, `wait --version` and `rollback`. An undo copy is one of two things:
 
 - An overwritten version. `holdings/inventory.py` chooses these (`Claim.UNDO`): the previous version of each
   name, the version that an older file replaced, and the last version before each of the author's latest
@@ -159,9 +159,9 @@ class UndoCopies:
         """Return whether we hold a file that another node has saved in this series, at about this time."""
         if record.kind != "models":
             return False
-        since = record.life.published_at - SAME_STEP
+        since = record.attrs.published_at - SAME_STEP
         series = self._context.inventory.of_series(record.series)
-        return any(other.origin != record.origin and other.life.published_at >= since for other in series)
+        return any(other.origin != record.origin and other.attrs.published_at >= since for other in series)
 
     def forget(self, key: ArtifactKey) -> Out:
         """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
@@ -286,7 +286,7 @@ class UndoCopies:
         command: the result is the files of step 200. An empty marker, such as `DONE`, decides only if there
         is nothing else.
         """
-        ended_at = {record: self._endings.set_aside[record.key].life.published_at for record in ended}
+        ended_at = {record: self._endings.set_aside[record.key].attrs.published_at for record in ended}
         last_ended_at = max(ended_at[record] for record in _prefer_non_markers(ended))
         ended_last = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
         newest = max(_prefer_non_markers(ended_last), key=position)
@@ -297,7 +297,7 @@ class UndoCopies:
 
         A record's partners are the files that it was saved with.
         """
-        if not newest.life.partners:
+        if not newest.attrs.partners:
             # Release 0.6.0 names no partners of new files, so compare the files' times.
             earliest = _series_time(newest) - _SAVED_TOGETHER
             return [record for record in files if _series_time(record) >= earliest]
@@ -324,7 +324,7 @@ class UndoCopies:
         is_deleted = overwrite_or_deletion.withdrawn
         if is_deleted and 0 < record.expires_at <= wall:
             return True  # Its lifetime (`seconds`) would have ended it by now.
-        return wall >= overwrite_or_deletion.life.published_at / 1000 + WEEK
+        return wall >= overwrite_or_deletion.attrs.published_at / 1000 + WEEK
 
     def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
         """Return the kinds whose `keep:` is exceeded if undo copies count too."""

@@ -10,7 +10,7 @@ for the artifact's newest version. Older versions usually end together with it, 
 
 - We hold version 9 of a database, and version 4 as a *predecessor*: an older version that is kept because
   later ones may lack some of its data. Version 4 can end alone, by age or by `withdraw --up-to 5`. That
-  command sets `life.since` in the newest record: the last sequence that was withdrawn or has expired.
+  command sets `attrs.since` in the newest record: the last sequence that was withdrawn or has expired.
 - An author has *offloaded* `model.pth`: it deleted the file, and relies on the cluster to keep it. If another
   `model.pth` is published later and expires, the offloaded version can stay.
 
@@ -66,7 +66,7 @@ class EndedVersions:
         for a predecessor of a finished file, such as a model.
 
         After `withdraw --up-to 5`, a database's predecessor 4 is "withdrawn" while version 9 is listed. The
-        result is the same if the name expired at version 5 and was then published again: `life.since` stores
+        result is the same if the name expired at version 5 and was then published again: `attrs.since` stores
         only the sequence at which the name ended, and not why.
         """
         newest = self._catalog.get(record.key)
@@ -78,9 +78,9 @@ class EndedVersions:
         if newest is record or not self._versions.is_predecessor(record):
             return ""
         is_finished_file = not KINDS[record.kind].live
-        if is_finished_file and not record.life.offloaded:
+        if is_finished_file and not record.attrs.offloaded:
             return SUPERSEDED
-        last_ended_sequence = newest.life.since
+        last_ended_sequence = newest.attrs.since
         if record.sequence <= last_ended_sequence:
             return Unlisted.WITHDRAWN
         return ""
@@ -90,7 +90,7 @@ class EndedVersions:
         newest = self._catalog.get(record.key) or record
         if unlisted := self._catalog.unlisted(newest):
             return unlisted
-        if record.sequence <= newest.life.since:
+        if record.sequence <= newest.attrs.since:
             return Unlisted.WITHDRAWN
         if self.is_expired_earlier_file(record):
             return Unlisted.EXPIRED
@@ -154,7 +154,7 @@ class EndedVersions:
 
     def _is_older_than_lifetime(self, record: Record, newest: Record) -> bool:
         """Return whether the lifetime that `newest` states has passed since `record` was published."""
-        expires_at = newest.life._replace(published_at=record.life.published_at).expires_at
+        expires_at = newest.attrs._replace(published_at=record.attrs.published_at).expires_at
         # 0 means never. `expired_until` is the present time, as far as other members confirm our clock.
         return 0 < expires_at <= self._catalog.expired_until
 
@@ -186,7 +186,7 @@ class EndedVersions:
             return Unlisted.NO
         if self._flags.is_pinned(extract.key) or self._flags.is_pinned(source.key):
             return Unlisted.NO
-        last_ended_sequence = newest.life.since
+        last_ended_sequence = newest.attrs.since
         if source.sequence <= last_ended_sequence:
             return Unlisted.WITHDRAWN
         if self._catalog.is_renamed(newest):

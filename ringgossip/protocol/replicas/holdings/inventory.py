@@ -363,29 +363,29 @@ class Versions:
         ]
 
     def _last_versions(self, key: ArtifactKey) -> list[Record]:
-        """Return the superseded versions that the visible version's `life.versions` keeps.
+        """Return the superseded versions that the visible version's `attrs.versions` keeps.
 
         An author has no history of its own: its copy is the user's file, which the next version replaces.
         """
         visible = self._visible.get(key)
-        if visible is None or visible.life.versions <= 1:
+        if visible is None or visible.attrs.versions <= 1:
             return []
-        life = visible.life
+        attrs = visible.attrs
         # Pinning a version, for example, signs it again with a new sequence. The two are one publication.
         by_publication = {publication_of(visible): visible}
         for record in _newest_first(self._superseded(key)):
-            has_ended = record.sequence <= life.since
+            has_ended = record.sequence <= attrs.since
             if not has_ended and not self.is_ours(record):
                 by_publication.setdefault(publication_of(record), record)
-        last_versions = list(by_publication.values())[: life.versions]
+        last_versions = list(by_publication.values())[: attrs.versions]
         return last_versions[1:]  # The first is the visible version.
 
     def _latest_predecessors(self, key: ArtifactKey) -> list[Record]:
-        """Return the predecessors that `life.versions` keeps, even if later versions have all their data."""
+        """Return the predecessors that `attrs.versions` keeps, even if later versions have all their data."""
         visible = self._visible.get(key)
         if visible is None:
             return []
-        latest = _newest_first([*self.predecessors_of(key), visible])[: visible.life.versions]
+        latest = _newest_first([*self.predecessors_of(key), visible])[: visible.attrs.versions]
         return [record for record in latest if record is not visible]
 
     def previous_versions(self) -> list[Record]:
@@ -410,10 +410,10 @@ class Versions:
         - if `with_runs`, the last from before each of the author's recent restarts.
         """
         visible = self._visible.get(key)
-        if visible is None or not visible.life.undoable:
+        if visible is None or not visible.attrs.undoable:
             return []
         candidates = _newest_first(held for held in self._superseded(key) if self._can_undo_to(held, visible))
-        before_going_back = [held for held in candidates if held.sequence <= visible.life.went_back_from]
+        before_going_back = [held for held in candidates if held.sequence <= visible.attrs.went_back_from]
         previous = candidates[:1] + before_going_back[:1]
         if with_runs:
             previous += ends_of_runs([visible, *candidates])
@@ -423,7 +423,7 @@ class Versions:
 
     def _can_undo_to(self, older: Record, visible: Record) -> bool:
         """Return whether `older` is a replica that has not ended, with other content than `visible`."""
-        has_ended = older.sequence <= visible.life.since
+        has_ended = older.sequence <= visible.attrs.since
         if has_ended or self.is_ours(older):
             return False
         return content_id(older) != content_id(visible)
@@ -520,7 +520,7 @@ class Versions:
         if visible is None or visible.sequence > record.sequence or self.keeps_visible_as_predecessor(record):
             return []
         newest_first = [visible, *self._last_versions(record.key)]
-        kept_count = max(0, record.life.versions - 1)  # `record` itself is one of the last N versions.
+        kept_count = max(0, record.attrs.versions - 1)  # `record` itself is one of the last N versions.
         return newest_first[kept_count:]
 
     def on_version_completed(self, record: Record, keep: bool, now: float) -> Record | None:

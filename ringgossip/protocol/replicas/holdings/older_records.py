@@ -21,7 +21,7 @@ def _discards_history(record: Record) -> bool:
     """Return whether a record withdraws its name in a way that leaves no older version to go back to."""
     if not record.withdrawn:
         return False
-    keeps_history = record.life.renamed or record.life.undoable or record.life.history_from
+    keeps_history = record.attrs.renamed or record.attrs.undoable or record.attrs.history_from
     return not keeps_history
 
 
@@ -67,18 +67,18 @@ class OlderRecords:
         """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
 
         Renaming the file does not discard its history. Nor does deleting it from a mirror (a shared folder
-        whose deletions are replicated), even if it is saved again: `life.history_from` then gives the start.
+        whose deletions are replicated), even if it is saved again: `attrs.history_from` then gives the start.
         """
         newest = self._catalog.get(key)
         if newest is None or not self._catalog.has_history(newest):
             return range(0)
-        if newest.life.history_from:
-            return range(newest.life.history_from, newest.sequence + 1)
+        if newest.attrs.history_from:
+            return range(newest.attrs.history_from, newest.sequence + 1)
         return range(self.last_ended_sequence(newest) + 1, newest.sequence + 1)
 
     def last_ended_sequence(self, newest: Record) -> int:
         """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
-        stated_by_author = newest.life.since
+        stated_by_author = newest.attrs.since
         seen_here = self._withdrawal_sequences.get(newest.key, 0)
         return max(stated_by_author, seen_here)
 
@@ -97,12 +97,12 @@ class OlderRecords:
         """Forget the versions from before a withdrawal, unless it only reported that the file was renamed."""
         key = successor.key
         self._withdrawal_sequences.pop(key, None)
-        if withdrawal.life.renamed:
+        if withdrawal.attrs.renamed:
             if _discards_history(successor):
                 self._drop_from_cache(key)
             return
         self._drop_from_cache(key)
-        stated_by_author = successor.life.since  # the sequence at which the name last ended
+        stated_by_author = successor.attrs.since  # the sequence at which the name last ended
         if stated_by_author < withdrawal.sequence:  # The author runs an older release.
             put_newest(self._withdrawal_sequences, key, withdrawal.sequence, MAX_CACHED)
 

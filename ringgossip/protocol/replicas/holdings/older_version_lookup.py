@@ -111,7 +111,7 @@ class OlderVersionLookup:
         entries += map(entry_of, self._versions.claimed_versions(key))
         entries += map(entry_of, self._bucket.records(key))
         later_roots = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
-        return len(later_roots) >= max(1, newest.life.versions)
+        return len(later_roots) >= max(1, newest.attrs.versions)
 
     def _live_holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the other living members that hold each version, by entry."""

@@ -158,7 +158,7 @@ class Placement:
     def _successor_in_next_save(self, record: Record) -> Record | None:
         """Return the visible version that replaced `record`, if `record` was saved along with other files."""
         visible = self._versions.visible(record.key)
-        was_saved_alone = not record.life.partners
+        was_saved_alone = not record.attrs.partners
         if visible == record or was_saved_alone:
             return None
         return visible
@@ -521,7 +521,7 @@ class Placement:
         To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
         """
         author = self.author_of(record)
-        if author is None or not record.life.offloaded:
+        if author is None or not record.attrs.offloaded:
             return None
         if self.staying_members([author.peer]) and may_push(self._rules.myself(), author, record.kind):
             return author

@@ -177,7 +177,7 @@ class DrainCounting:
             return False
         if not item.is_own or item.is_exact:
             return False
-        age = self._context.clock.wall(now) - record.life.published_at / 1000
+        age = self._context.clock.wall(now) - record.attrs.published_at / 1000
         if age > _RECENT:
             return False
         holders = placement.staying_members(placement.other_holders(record))
@@ -251,7 +251,7 @@ class DrainCounting:
         are A, or it is pinned or offloaded (A deleted it, and relies on the cluster to keep it).
         """
         context = self._context
-        is_kept = record.life.offloaded or record.life.pinned or context.flags.is_pinned(record.key)
+        is_kept = record.attrs.offloaded or record.attrs.pinned or context.flags.is_pinned(record.key)
         if is_kept or self._coverage.is_own(record):
             return False
         if not context.catalog.newer_author(record):

@@ -127,7 +127,7 @@ def is_replicated_when_old(record: Record) -> bool:
     That is so for growing (`live`) files, such as logs and databases, and for offloaded ones. An ordinary
     model is simply replaced by its next version.
     """
-    return KINDS[record.kind].live or record.life.offloaded
+    return KINDS[record.kind].live or record.attrs.offloaded
 
 
 class OlderVersionRepair:

@@ -210,14 +210,14 @@ class Causes:
             return False  # This node wants the deleted games.
         if self._versions.is_leased(record):
             return False  # A program has just requested this version.
-        if newest.life.pinned or newest.life.versions > 1:
+        if newest.attrs.pinned or newest.attrs.versions > 1:
             return False
         return self._versions.is_predecessor(record) and record not in self._inventory.retained
 
     def _is_retired_and_unprotected(self, record: Record) -> bool:
         """Return whether a version is retired, and its author had neither pinned nor offloaded it."""
         newest = self._catalog.get(record.key) or record
-        is_protected = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
+        is_protected = record.attrs.offloaded or newest.attrs.has_offloaded_games or newest.attrs.pinned
         return self._endings.end_reason(record) is Unlisted.RETIRED and not is_protected
 
     def _unmet_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
@@ -281,7 +281,7 @@ class Causes:
         """
         record = removal.record
         is_withdrawn_or_expired = self._endings.is_withdrawn_or_expired(record)
-        if is_withdrawn_or_expired and not record.life.offloaded:
+        if is_withdrawn_or_expired and not record.attrs.offloaded:
             return None
         unmet = self._unmet_for_pledges(purpose, removal)
         if unmet in (Unmet.NO_HOLDER, Unmet.TOO_FEW):

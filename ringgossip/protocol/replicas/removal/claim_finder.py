@@ -118,7 +118,7 @@ class ClaimFinder:
 
     def _is_offloaded(self, record: Record) -> bool:
         """Return whether a version was offloaded and has not ended itself, even if its name has expired."""
-        if not record.life.offloaded:
+        if not record.attrs.offloaded:
             return False
         if not self._endings.end_reason(record):
             return True
@@ -127,7 +127,7 @@ class ClaimFinder:
 
     def _is_history_of_renamed(self, record: Record) -> bool:
         """Return whether `versions: N` keeps this version under a name whose file was renamed."""
-        if record.life.versions <= 1:
+        if record.attrs.versions <= 1:
             return False
         newest = self._catalog.get(record.key)
         return newest is not None and self._catalog.is_renamed(newest)

@@ -147,7 +147,7 @@ class DeliveryNeeds:
             return False  # It updates a file that the folder has.
         started_at = self._clock.wall(self._started_at)
         since_ms = 1000 * min(rule_since, started_at)  # The stored time may be from a wrong clock.
-        was_published_since = 0 < since_ms <= record.life.published_at
+        was_published_since = 0 < since_ms <= record.attrs.published_at
         return not was_published_since
 
     def _needed_content(

@@ -664,7 +664,7 @@ class Eviction:
         `offload` publishes a file, marked as `offloaded`, and deletes it once the cluster has copies. That no
         longer threatens our copy if the deletion is done, or if a user has requested the artifact here.
         """
-        if not held.life.offloaded or not self._versions.is_ours(held):
+        if not held.attrs.offloaded or not self._versions.is_ours(held):
             return False
         return not self._demand.has_offloaded(held) and not self._flags.was_requested(held.key)
 

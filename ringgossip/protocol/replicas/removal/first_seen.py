@@ -73,7 +73,7 @@ class FirstSeenTimes:
 
         A version with neither a plausible publication time nor a first-seen time is noted as first seen now.
         """
-        published_at = record.life.published_at
+        published_at = record.attrs.published_at
         first_seen = self._first_seen.get(record.key, {}).get(record.sequence)
         if first_seen is None:
             if _has_plausible_time(record, wall_ms):
@@ -105,4 +105,4 @@ class FirstSeenTimes:
 
 def _has_plausible_time(record: Record, wall_ms: int) -> bool:
     """Return whether a record has a publication time, and that time is not in the future."""
-    return 0 < record.life.published_at <= wall_ms + CLOCK_TOLERANCE
+    return 0 < record.attrs.published_at <= wall_ms + CLOCK_TOLERANCE

@@ -80,7 +80,7 @@ class GrowingFiles:
             return now < growth.changed_at + growth.linger
         # We have restarted since its last change, so only the record shows that it grew.
         is_delivered = any(rule.matches(record.kind, record.name) for rule in self._rules.settings.deliver)
-        age = self._clock.wall(now) - record.life.published_at / 1000
+        age = self._clock.wall(now) - record.attrs.published_at / 1000
         is_recent = 0 <= age < self._min_linger
         continues_file = record.is_routine
         return is_delivered and continues_file and is_recent

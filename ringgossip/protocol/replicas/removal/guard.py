@@ -167,7 +167,7 @@ class Guard:
         if record is None:
             return ""
         claims = self.claims(record, now) & NEEDS_OWN_FILE
-        if Claim.PINNED in claims or record.life.pinned:
+        if Claim.PINNED in claims or record.attrs.pinned:
             return "it is pinned; unpin it, or free some space"
         if claims:
             return f"{claims_text(claims)}; wait, or free some space"
@@ -181,7 +181,7 @@ class Guard:
             return True  # It is an older version, which we keep beside the visible one.
         if self._versions.is_marked_to_keep(record):
             return True  # It is about to become such a version.
-        return record.life.offloaded or self._placement.is_irreplaceable(record)
+        return record.attrs.offloaded or self._placement.is_irreplaceable(record)
 
     def irreplaceable_copies(self) -> list[tuple[Record, Record]]:
         """Return (our copy, the artifact's newest record) for each copy with data that the newest may lack.

@@ -299,7 +299,7 @@ class KeepRules:
     def has_room_for(self, kind: str, exempt: Iterable[Record]) -> bool:
         """Return whether these exempt copies fit into the limits, beside those that the rules keep."""
         windows = self._windows.get(kind)
-        versions = [Dated.of(record, record.life.published_at or self._wall_ms) for record in exempt]
+        versions = [Dated.of(record, record.attrs.published_at or self._wall_ms) for record in exempt]
         return windows is None or windows.held.has_room_for(versions)
 
     def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:

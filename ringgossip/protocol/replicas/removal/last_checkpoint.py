@@ -10,12 +10,13 @@ The new checkpoint must be complete. Otherwise its small files would displace th
 files are still downloading, and leave the node with two halves. That takes two checks:
 
 - We have its whole *save*: the files that one program wrote together, such as a model and its optimizer. Each
-  file's record names others of its save in `life.partners`. Readers use the same rule (`content/saves.py`).
+  file's record names others of its save in `attrs.partners`. Readers use the same rule (`content/saves.py`).
 - If several machines (ranks) write one *step folder*, such as `step-200/`, we have the files of every rank.
 
 A name is *unlisted* once the catalog no longer offers it, for any reason. A *withdrawal* is a signed record
-without content that unlists a name. An author expires a checkpoint with a withdrawal that has `life.expired`.
-A name can also expire without one: by age, or because other authors have published enough later checkpoints.
+without content that unlists a name. An author expires a checkpoint with a withdrawal that has
+`attrs.expired`. A name can also expire without one: by age, or because other authors have published enough
+later checkpoints.
 """
 
 from collections.abc import Collection
@@ -57,7 +58,7 @@ class LastCheckpoints:
             return False  # Neither `newest: N` nor a mirror has expired it.
         if 0 < newest.expires_at <= self._catalog.expired_until:
             return False  # It has expired by age as well.
-        if newest.life.renamed:
+        if newest.attrs.renamed:
             return False  # It lives on under another name.
         if is_bundle(record) or self._versions.is_ours(record):
             return False
@@ -67,10 +68,10 @@ class LastCheckpoints:
         """Return whether we hold a complete checkpoint that replaces `record`.
 
         `newest` is the newest record of its name, usually the withdrawal by which the author expired it. A
-        withdrawal belongs to no save, and uses `life.partners` for the *successors* instead: the files that
+        withdrawal belongs to no save, and uses `attrs.partners` for the *successors* instead: the files that
         replace the deleted one. Those are tried first, but any later checkpoint of the series will do too.
         """
-        names_successors = newest.withdrawn and newest.life.partners
+        names_successors = newest.withdrawn and newest.attrs.partners
         if names_successors:
             replacements = self._replacements(record, newest)
             if not replacements:
@@ -83,7 +84,9 @@ class LastCheckpoints:
             return False
         if self._later_in_series(record, skip=()) is not None:
             return True
-        ended_outside_series = newest.life.expired and newest.series != record.series  # See `_is_later_save`.
+        ended_outside_series = (
+            newest.attrs.expired and newest.series != record.series
+        )  # See `_is_later_save`.
         if not ended_outside_series:
             return False
         return any(_is_later_save(record, held) for held in self._inventory.versions())
@@ -125,7 +128,7 @@ class LastCheckpoints:
         """
         names = partners_of(withdrawal)
         successors = [self._catalog.get(withdrawal.key._replace(name=name)) for name in names]
-        inputs = (successors, record.series, record.life.published_at, self._inventory.additions)
+        inputs = (successors, record.series, record.attrs.published_at, self._inventory.additions)
         cached = self._last_search
         if cached is not None and cached.inputs == inputs and self._is_reusable(cached, record):
             return cached.files
@@ -172,7 +175,7 @@ class LastCheckpoints:
                 continue
             if not self._leaves_complete_step(record, candidate):
                 continue
-            if not candidate.life.partners:
+            if not candidate.attrs.partners:
                 return candidate  # Its save needs no other file.
             if candidate.origin not in saves_by_author:
                 saves_by_author[candidate.origin] = self._whole_saves(candidate.key)
@@ -184,16 +187,16 @@ class LastCheckpoints:
         """Return whether we may still be downloading the checkpoint that replaces `record`'s deleted folder.
 
         An author on release 0.6.0 names no successors in its withdrawal, `newest`. It only says that a whole
-        folder was deleted: `life.folder_length` is then the length of that folder's path, and otherwise 0. So
-        we wait while we download any other file that the author published before the withdrawal.
+        folder was deleted: `attrs.folder_length` is then the length of that folder's path, and otherwise 0.
+        So we wait while we download any other file that the author published before the withdrawal.
         """
-        was_folder_deleted = newest.life.folder_length != 0
+        was_folder_deleted = newest.attrs.folder_length != 0
         if not was_folder_deleted:
             return False
         for arriving, _ in self._inventory.partial.values():
             if arriving.origin != record.origin or arriving == record:
                 continue
-            if arriving.life.published_at < newest.life.published_at:
+            if arriving.attrs.published_at < newest.attrs.published_at:
                 return True
         return False
 
@@ -254,9 +257,9 @@ class LastCheckpoints:
         # A later publication by the same author replaces `record` even if its file has an older time, unless
         # it is pinned, or has itself expired or been withdrawn.
         is_later_by_same_author = (
-            other.origin == record.origin and other.life.published_at > record.life.published_at
+            other.origin == record.origin and other.attrs.published_at > record.attrs.published_at
         )
-        if is_later_by_same_author and not other.life.pinned and not self._catalog.is_unlisted(other.key):
+        if is_later_by_same_author and not other.attrs.pinned and not self._catalog.is_unlisted(other.key):
             return True
         return position(other) > position(record)
 
@@ -269,10 +272,10 @@ def _may_be_of_one_checkpoint(record: Record, other: Record) -> bool:
     added a file to each. `newest: N` then expires all but the last ones, which must be able to replace the
     others. So outside a mirror, the two files must also have the same top-level folder.
     """
-    was_saved_alone = not record.life.partners
+    was_saved_alone = not record.attrs.partners
     if was_saved_alone:
         return False
-    if other.life.published_at > record.life.published_at:
+    if other.attrs.published_at > record.attrs.published_at:
         return False
     return is_mirrored(record) or _top_folder(record) == _top_folder(other)
 
@@ -294,4 +297,4 @@ def _is_later_save(old: Record, other: Record) -> bool:
         return False
     if is_bundle(other) or is_marker(other):
         return False  # It has no weights.
-    return not is_thinner(other, old) and other.life.published_at > old.life.published_at
+    return not is_thinner(other, old) and other.attrs.published_at > old.attrs.published_at

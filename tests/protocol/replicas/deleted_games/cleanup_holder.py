@@ -17,7 +17,7 @@ class Holder(Node):
 
     def roll(self, position=0):
         before = self.last
-        since = max(before.life.deleted_since, self.window.pop(position))
+        since = max(before.attrs.deleted_since, self.window.pop(position))
         self.window.append(before.sequence + 1)
         self.last = self.know(
             "a.db", "games", metadata=before.metadata, deleted_games=before.sequence, deleted_since=since

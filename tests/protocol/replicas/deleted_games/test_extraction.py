@@ -7,7 +7,7 @@ import pytest
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import Cause, Persist
 from ringgossip.protocol.membership.absences import why_spared
@@ -26,14 +26,14 @@ def any_size(monkeypatch):
 class Holder(Node):
     """A node with a full disk, which has seen two clean-ups of one database."""
 
-    def __init__(self, life=(), **rules):
+    def __init__(self, attrs=(), **rules):
         super().__init__(**rules)
-        self.first, self.second, self.third = (self.version(games, **dict(life)) for games in (9, 8, 7))
+        self.first, self.second, self.third = (self.version(games, **dict(attrs)) for games in (9, 8, 7))
         self.m.rules.disk = DiskUse(used=10**12, free=10**6)
         self.extraction = self.m.extraction
 
-    def version(self, games, **life):
-        return self.hold("a.db", "games", metadata={"games_total": games}, **life)
+    def version(self, games, **attrs):
+        return self.hold("a.db", "games", metadata={"games_total": games}, **attrs)
 
     def begin(self, now=0.0, deltas=()):
         return self.extraction.begin(lambda record: record not in deltas, 0, now)
@@ -73,9 +73,9 @@ def test_disk_with_room_keeps_whole_versions():
     assert node.begin() is None and not node.warns()
 
 
-@pytest.mark.parametrize("life", [{"pinned": True}, {"versions": 3}, {"since": 2}])
-def test_version_that_the_user_keeps_or_has_ended_is_not_extracted(life):
-    assert Holder(life).begin() is None
+@pytest.mark.parametrize("attrs", [{"pinned": True}, {"versions": 3}, {"since": 2}])
+def test_version_that_the_user_keeps_or_has_ended_is_not_extracted(attrs):
+    assert Holder(attrs).begin() is None
 
 
 @pytest.mark.parametrize("is_requested", [False, True])
@@ -163,7 +163,7 @@ def test_extract_ends_as_its_source_does(end, expired):
         for effect in node.extraction.end_outdated_extracts(1000.0)
         if isinstance(effect, Persist)
     ]
-    assert [record.life.expired for record in signed if record.withdrawn] == expired
+    assert [record.attrs.expired for record in signed if record.withdrawn] == expired
 
 
 def test_only_the_author_of_an_extract_stands_in_for_the_predecessor():
@@ -193,7 +193,7 @@ def test_extract_is_not_delivered():
 
 def test_extract_displaces_no_database_from_newest():
     node = Holder(retention=(RetentionRule(kind="games", newest=1),), keep=(Keep(kind="games", newest=1),))
-    assert not node.m.retention_rules.will_expire(node.extract().key, Life())
+    assert not node.m.retention_rules.will_expire(node.extract().key, VersionAttributes())
     assert not node.m.keep.is_exceeded_by("games", [node.third, node.extract("lasting")])
 
 

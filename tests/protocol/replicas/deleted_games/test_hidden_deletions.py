@@ -134,7 +134,7 @@ def test_changed_replicas_cost_one_copy_per_turn_and_do_not_pile_up(games, posit
         changed = node.last
         verdict = judge(changed, node.roll(position), kept, has_room=has_room)
         if verdict is Verdict.KEEP:
-            kept.append(Kept(changed.sequence, changed.life.deleted_games))
+            kept.append(Kept(changed.sequence, changed.attrs.deleted_games))
     assert (len(kept), verdict) == (copies, last)
 
 
@@ -178,6 +178,11 @@ def test_collector_trusts_no_count_of_deleted_games_from_another_data_folder():
     newest = node.roll()
     assert node.m.hidden_deletions.consider_offer(offered, newest) == "not_wanted"
     from_other_folder = Origin("author", store=b"replaced").record(
-        manifest_of(1), "a.db", "games", sequence=newest.sequence, metadata=newest.metadata, life=newest.life
+        manifest_of(1),
+        "a.db",
+        "games",
+        sequence=newest.sequence,
+        metadata=newest.metadata,
+        attrs=newest.attrs,
     )
     assert node.m.hidden_deletions.consider_offer(offered, from_other_folder) == ""

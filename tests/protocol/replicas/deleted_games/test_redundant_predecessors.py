@@ -22,9 +22,9 @@ class Holder(Node):
         self.m.endings.is_expired_earlier_file = lambda record: record.sequence <= self.expired_up_to
         self.games: dict[Record, set[int]] = {}
 
-    def add(self, *, games: list[int], **life: int) -> Record:
+    def add(self, *, games: list[int], **attrs: int) -> Record:
         metadata = {JSONL_EPOCH: str(len(self.games) + 1)}
-        record = self.hold("g.jsonl", "games", metadata=metadata, keep=True, **life)
+        record = self.hold("g.jsonl", "games", metadata=metadata, keep=True, **attrs)
         self.games[record] = set(games)
         return record
 

@@ -164,7 +164,7 @@ def test_author_with_a_wrong_clock_stamps_its_records_with_the_median():
     set_clock(world, 0, -DAY / 2)
     world.publish(0, "games", "g.db", size=100 * KB)
     world.run(5.0)
-    published_at = core(world, 1).machines.catalog.get(KEY).life.published_at / 1000
+    published_at = core(world, 1).machines.catalog.get(KEY).attrs.published_at / 1000
     assert published_at == pytest.approx(world.nodes[1].clock.wall() - 5, abs=3)
     assert held(world, 1) == ["g.db"]
 
@@ -206,7 +206,7 @@ def test_count_rule_orders_by_source_mtime():
     author = core(world, 0)
     publish, times = author.publish, iter((2 * 10**9, 10**9))
     author.publish = lambda draft, now: publish(
-        replace(draft, life=draft.life._replace(modified_ns=next(times))), now
+        replace(draft, attrs=draft.attrs._replace(modified_ns=next(times))), now
     )
     checkpoints(world, ("new", "old"))
     assert held(world, 1) == ["checkpoint-new"]
@@ -223,7 +223,7 @@ def test_scan_does_not_revive_expired_content_but_publish_does():
     world.publish(0, "games", "g.db", size=100 * KB, same_as="g.db")
     world.run(5.0)
     assert state(world, 1) == "" and held(world, 1) == ["g.db"]
-    assert core(world, 1).machines.catalog.get(KEY).life.since == 1
+    assert core(world, 1).machines.catalog.get(KEY).attrs.since == 1
 
 
 def test_rule_added_later_reaches_what_was_published_before():

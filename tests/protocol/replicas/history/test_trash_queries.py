@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from ringgossip.content.record import Life, Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.protocol.replicas.holdings.inventory import LEASE_SECONDS
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
@@ -28,7 +28,10 @@ def cluster(**player) -> World:
 
 
 def save(world: World, times: int, author: int = TRAINER, kind: str = "models") -> list[Record]:
-    return [publish_with(world, author, kind, "best", life=Life(history_from=1)) for _ in range(times)]
+    return [
+        publish_with(world, author, kind, "best", attrs=VersionAttributes(history_from=1))
+        for _ in range(times)
+    ]
 
 
 def recall(world: World, requester: int, record: Record) -> None:

@@ -7,7 +7,7 @@ import pytest
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, Quota, RetentionRule
 from ringgossip.content.order import mirror_series
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.replicas.history.undo_copies import WEEK
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
@@ -26,13 +26,13 @@ def cluster(*retention, players=1, **rules):
 
 
 def save(world, name, **terms):
-    life = Life(undoable=True, series=mirror_series("models", name))._replace(**terms)
-    return publish_with(world, TRAINER, "models", name, life=life)
+    attrs = VersionAttributes(undoable=True, series=mirror_series("models", name))._replace(**terms)
+    return publish_with(world, TRAINER, "models", name, attrs=attrs)
 
 
 def rotate(world, *records):
     for record in records:
-        end = Life(expired=True, series=record.series)
+        end = VersionAttributes(expired=True, series=record.series)
         give_input(world.nodes[TRAINER], core(world, TRAINER).expire, record, end)
     world.run(5.0)
 
@@ -69,7 +69,7 @@ def test_holder_keeps_only_the_last_step_and_the_author_none():
 
 def run_job(world, saves=2):
     for _ in range(saves):
-        publish_with(world, TRAINER, "models", "best", life=Life(undoable=True), has_runs=True)
+        publish_with(world, TRAINER, "models", "best", attrs=VersionAttributes(undoable=True), has_runs=True)
 
 
 def restart_job(world, times=1):

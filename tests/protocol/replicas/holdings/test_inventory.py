@@ -1,6 +1,6 @@
 """Which older versions are kept when a newer one becomes visible."""
 
-from ringgossip.content.record import Life
+from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from tests.helpers.artifacts import Origin, manifest_of
@@ -118,7 +118,9 @@ def test_no_state_remains_after_all_versions_are_lost() -> None:
 
 
 def test_version_with_the_content_of_a_held_one_needs_no_new_space() -> None:
-    first, amended = (ORIGIN.record(manifest_of(2), sequence=n, life=Life(versions=3)) for n in (1, 2))
+    first, amended = (
+        ORIGIN.record(manifest_of(2), sequence=n, attrs=VersionAttributes(versions=3)) for n in (1, 2)
+    )
     versions = Versions(Inventory(), lambda root: False)
     versions.on_version_completed(first, False, 0.0)
     assert versions.replaced_by(amended) == [amended]

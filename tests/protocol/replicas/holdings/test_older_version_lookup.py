@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from pytest import MonkeyPatch
 
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed
 from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
 from ringgossip.protocol.core import LINK, Send
@@ -34,8 +34,8 @@ def publish(world: World, count: int, versions: int = 3, size: int = 100 * KB, p
     author = core(world, 0)
     plain = author.publish
     with MonkeyPatch.context() as patch:
-        life = Life(versions=versions)
-        patch.setattr(author, "publish", lambda draft, now: plain(replace(draft, life=life), now))
+        attrs = VersionAttributes(versions=versions)
+        patch.setattr(author, "publish", lambda draft, now: plain(replace(draft, attrs=attrs), now))
         for _ in range(count):
             world.publish(0, "models", KEY.name, size=size)
             world.run(pause)
@@ -232,7 +232,9 @@ def test_expiry_removes_the_history_too() -> None:
     give_input(
         world.nodes[0],
         lambda now: finish(
-            author.machines, author.machines.authorship.withdraw(900, KEY, now, Life(expired=True)), now
+            author.machines,
+            author.machines.authorship.withdraw(900, KEY, now, VersionAttributes(expired=True)),
+            now,
         ),
     )
     world.run(120.0)

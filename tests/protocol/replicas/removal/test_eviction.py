@@ -5,7 +5,7 @@ from dataclasses import replace
 from pytest import MonkeyPatch
 
 from ringgossip.config.settings import Keep
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.events import ArtifactEvicted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Send, SendPledges
@@ -161,7 +161,7 @@ def test_author_does_not_pledge_a_file_that_it_is_offloading() -> None:
 
     def is_pledged(name: str, offloaded: bool) -> bool:
         request = PledgeWanted(
-            entry_of(publish_with(world, 0, "models", name, life=Life(offloaded=offloaded)))
+            entry_of(publish_with(world, 0, "models", name, attrs=VersionAttributes(offloaded=offloaded)))
         )
         out = core(world, 0).machines.eviction.receive(request, core(world, 1).me, world.nodes[0].clock())
         return any(isinstance(effect, SendPledges) for effect in out)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from ringgossip.config.settings import Keep
-from ringgossip.content.record import NO_LIFE, ArtifactKey
+from ringgossip.content.record import NO_ATTRS, ArtifactKey
 from ringgossip.events import ArtifactCompleted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
@@ -78,7 +78,7 @@ def test_records_without_a_time_age_from_when_they_were_first_seen():
     world = cluster(Keep(kind="models", seconds=500))
     publish_without_times(world)
     publish(world)
-    assert core(world, 2).machines.catalog.get(ArtifactKey("models", "n0", "8")).life == NO_LIFE
+    assert core(world, 2).machines.catalog.get(ArtifactKey("models", "n0", "8")).attrs == NO_ATTRS
     world.run(450.0)
     assert held(world) == NAMES
     restart(world)

@@ -1,4 +1,4 @@
-"""A place is a file or folder that stores one content; `OpenFiles` caches their descriptors."""
+"""The files and folders that store contents, and the cache of their descriptors."""
 
 import math
 import os
@@ -29,7 +29,7 @@ IDLE_SECONDS: Final = 10.0
 _SHARE: Final = 4  # Use at most 1/4 of RLIMIT_NOFILE; connections and databases need the rest.
 
 
-class PlaceKind(StrEnum):
+class StoredFileKind(StrEnum):
     """Whose file it is, and what may be done with it."""
 
     USER = "user"  # The user's file, served in place; never changed, moved or deleted.
@@ -44,19 +44,19 @@ class PlaceKind(StrEnum):
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class StoredFile:
     """A file that stores the content `root`, and the versions (`records`) that it is the copy of.
 
     `verified` holds the chunks that are served without hashing; None means all, because this process
-    wrote or hashed them. A user's file and a prefix are hashed at every verified read. A place with `base`
-    is a delta file: it stores only its `own` chunks, and the others come from the content `base`. With
+    wrote or hashed them. A user's file and a prefix are hashed at every verified read. A stored file with
+    `base` is a delta file: it stores only its `own` chunks, and the others come from the content `base`. With
     `source` instead, it is an overlay, and they come from the user's file (`snapshots/overlays.py`).
 
     `unsure`: the file has the right size, but its mtime or inode changed since it was last verified. Another
     program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
     """
 
-    kind: PlaceKind
+    kind: StoredFileKind
     path: Path
     signature: Signature
     root: bytes
@@ -66,11 +66,11 @@ class Place:
     verified: BitSet | None = None
     own: BitSet | None = None
     base: bytes | None = None
-    source: "Place | None" = None
+    source: "StoredFile | None" = None
     overwritten_at: float = math.inf  # when `source` first lacked a chunk, on the monotonic clock
     unsure: bool = False
     complained: bool = False  # A read error was already reported.
-    forgotten: bool = False  # Set once the place is dropped, after which its handles must not be cached.
+    forgotten: bool = False  # Set once the file is dropped, after which its handles must not be cached.
     listing: Listing | None = None  # set for a folder
     entry_signatures: bytes = b""  # packed; set for a folder that has been inspected
     is_database: bool = False
@@ -94,15 +94,15 @@ class Place:
         return self.own is not None and self.path.suffix == DENSE_SUFFIX
 
     def chunks_in(self, fd: int) -> AnyFile:
-        """Return the place's open file as one that has each chunk at its offset."""
+        """Return the open file as one that has each chunk at its offset."""
         return DenseFile(fd, self.chunk_size) if self.is_dense else fd
 
-    def unverified(self) -> "Place":
+    def unverified(self) -> "StoredFile":
         """Mark all chunks as unverified, as for files written by an earlier process."""
         self.verified = BitSet(chunk_count(self.size, self.chunk_size))
         return self
 
-    def with_changed_header(self) -> "Place":
+    def with_changed_header(self) -> "StoredFile":
         """Mark all chunks as verified but the first, so that reading it restores the published header."""
         count = chunk_count(self.size, self.chunk_size)
         self.verified = BitSet.of(count, (1 << count) - 2)
@@ -123,7 +123,7 @@ class Place:
             return 0
 
     def is_verified(self, index: int) -> bool:
-        if self.kind in (PlaceKind.USER, PlaceKind.PREFIX, PlaceKind.UNDO):
+        if self.kind in (StoredFileKind.USER, StoredFileKind.PREFIX, StoredFileKind.UNDO):
             return False
         return self.verified is None or (index in self.verified and not (index == 0 and self.is_database))
 
@@ -143,7 +143,7 @@ class Place:
         The signature is None if the file has the wrong type, or the folder does not match its listing.
         """
         if self.listing is None:
-            found = self.path.stat() if self.kind is PlaceKind.USER else self.path.lstat()
+            found = self.path.stat() if self.kind is StoredFileKind.USER else self.path.lstat()
             signature = Signature.of(found)._replace(size=self.size) if self.is_dense else Signature.of(found)
             return signature if stat.S_ISREG(found.st_mode) else None, b""
         self.path.stat()
@@ -174,30 +174,30 @@ class Place:
         """Open the file; raise `ChunkChanged` when a user's file is no longer the one that was published."""
         if self.listing is not None:
             files = FolderFiles(self.path, self.listing)
-            if self.kind is PlaceKind.USER:
+            if self.kind is StoredFileKind.USER:
                 there = folder_signature(self.path, self.listing)
                 if there is None or not there.same_file(self.signature):
                     raise ChunkChanged(f"{self.path} was changed or replaced")
                 self.descriptors = max(1, files.hold_open(descriptor_limit() // _SHARE).held_open)
             return Handle(files)
         flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
-        is_users = self.kind in (PlaceKind.USER, PlaceKind.LIVE)
+        is_users = self.kind in (StoredFileKind.USER, StoredFileKind.LIVE)
         with self.rewriting:
             fd = os.open(self.path, flags if is_users else flags | os.O_NOFOLLOW)
         found = Signature.of(os.fstat(fd))
-        if self.kind is PlaceKind.USER and not found.same_file(self.signature):
+        if self.kind is StoredFileKind.USER and not found.same_file(self.signature):
             os.close(fd)
             raise ChunkChanged(f"{self.path} was changed or replaced")
         return Handle(self.chunks_in(fd))
 
 
-def live_source(path: Path) -> Place:
+def live_source(path: Path) -> StoredFile:
     """Return the `source` of an overlay on the user's file at `path`."""
-    return Place(PlaceKind.LIVE, path, Signature(0, 0, 0, 0), b"", 0)
+    return StoredFile(StoredFileKind.LIVE, path, Signature(0, 0, 0, 0), b"", 0)
 
 
 def descriptor_limit() -> int:
-    """Return the maximum number of descriptors that all open places may hold."""
+    """Return the maximum number of descriptors that all open files may hold."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
 
@@ -205,20 +205,20 @@ def descriptor_limit() -> int:
 class _OpenWhileUsed(Handle[AnyFile]):
     """A handle on a user's file or folder that holds no descriptor between uses."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, stored: StoredFile) -> None:
         super().__init__(-1)
-        self._place = place
+        self._stored = stored
         self._opened = ExitStack()
 
     def __enter__(self) -> AnyFile:
-        place = self._place
+        stored = self._stored
         with self._lock:
             if not self._users:
                 # A folder is not surveyed for each chunk: the chunks of a user's files are always hashed.
                 handle = (
-                    place.open()
-                    if place.listing is None
-                    else Handle[AnyFile](FolderFiles(place.path, place.listing))
+                    stored.open()
+                    if stored.listing is None
+                    else Handle[AnyFile](FolderFiles(stored.path, stored.listing))
                 )
                 self._opened.callback(handle.close)
                 self._fd = self._opened.enter_context(handle)
@@ -236,11 +236,11 @@ class _OpenWhileUsed(Handle[AnyFile]):
 
 
 class OpenFiles:
-    """An LRU cache of open places: 256 descriptors, or fewer under a low ulimit. Thread-safe."""
+    """An LRU cache of open files: 256 descriptors, or fewer under a low ulimit. Thread-safe."""
 
     def __init__(self) -> None:
         self._limit = descriptor_limit()
-        self._handles: OrderedDict[Place, Handle[AnyFile]] = OrderedDict()
+        self._handles: OrderedDict[StoredFile, Handle[AnyFile]] = OrderedDict()
         self._lock = Lock()
         self._tight: list[Path] = []  # once for each entry that shares it
         self._shared: frozenset[Path] = frozenset()
@@ -251,59 +251,61 @@ class OpenFiles:
         with self._lock:
             self._shared |= paths
             cached = list(self._handles)
-        for place in filter(self._blocks_removal, cached):  # It was opened at the start.
-            self.reopen(place)
+        for stored in filter(self._blocks_removal, cached):  # It was opened at the start.
+            self.reopen(stored)
 
-    def _blocks_removal(self, place: Place) -> bool:
+    def _blocks_removal(self, stored: StoredFile) -> bool:
         """Return whether an open descriptor would make the user's `rmtree` fail, as on NFS. Blocks."""
-        if place.kind is not PlaceKind.USER:
+        if stored.kind is not StoredFileKind.USER:
             return False
-        is_in_folder = place.listing is not None or not self._shared.isdisjoint(place.path.parent.parents)
-        return is_in_folder and hides_open_files(place.path.parent)
+        is_in_folder = stored.listing is not None or not self._shared.isdisjoint(stored.path.parent.parents)
+        return is_in_folder and hides_open_files(stored.path.parent)
 
     def set_tight(self, folder: Path, is_tight: bool) -> None:
         """Begin or end keeping none of the user's files below a folder open, so that deletions free space."""
         with self._lock:
             (self._tight.append if is_tight else self._tight.remove)(folder)
             cached = list(filter(self._is_tight, self._handles))
-        for place in cached:
-            self.reopen(place)
+        for stored in cached:
+            self.reopen(stored)
 
-    def _is_tight(self, place: Place) -> bool:
-        return place.kind is PlaceKind.USER and any(map(place.path.is_relative_to, self._tight))
+    def _is_tight(self, stored: StoredFile) -> bool:
+        return stored.kind is StoredFileKind.USER and any(map(stored.path.is_relative_to, self._tight))
 
-    def get(self, place: Place) -> Handle[AnyFile]:
-        """Return a handle on the place, opened if need be. Raises what `Place.open` raises."""
+    def get(self, stored: StoredFile) -> Handle[AnyFile]:
+        """Return a handle on the file, opened if need be. Raises what `StoredFile.open` raises."""
         with self._lock:
-            handle = self._handles.get(place)
+            handle = self._handles.get(stored)
             if handle is not None:
-                self._handles.move_to_end(place)
-                place.read_at = monotonic()
+                self._handles.move_to_end(stored)
+                stored.read_at = monotonic()
                 return handle
-            if place.blocks_removal or self._is_tight(place):
-                return _OpenWhileUsed(place)
-        return self.put(place, place.open())
+            if stored.blocks_removal or self._is_tight(stored):
+                return _OpenWhileUsed(stored)
+        return self.put(stored, stored.open())
 
-    def put(self, place: Place, handle: Handle[AnyFile]) -> Handle[AnyFile]:
-        """Cache an open handle; if two threads opened the place at once, the first handle wins."""
+    def put(self, stored: StoredFile, handle: Handle[AnyFile]) -> Handle[AnyFile]:
+        """Cache an open handle; if two threads opened the file at once, the first handle wins."""
         evicted = []
-        place.blocks_removal = self._blocks_removal(place)
+        stored.blocks_removal = self._blocks_removal(stored)
         with self._lock:
-            known = self._handles.get(place)
-            if place.forgotten:
+            known = self._handles.get(stored)
+            if stored.forgotten:
                 # Dropped while being opened. An open handle would keep its disk space allocated.
                 evicted.append(handle)
-            elif place.blocks_removal or self._is_tight(place):
+            elif stored.blocks_removal or self._is_tight(stored):
                 evicted.append(handle)
-                known = _OpenWhileUsed(place)
+                known = _OpenWhileUsed(stored)
             elif known is None:
-                place.read_at = monotonic()
-                evicted += map(self._handles.pop, self._idle_replicas(place.read_at))
-                self._handles[place] = handle
+                stored.read_at = monotonic()
+                evicted += map(self._handles.pop, self._idle_replicas(stored.read_at))
+                self._handles[stored] = handle
                 held = sum([one.descriptors for one in self._handles])
                 while held > self._limit:
                     oldest = next(iter(self._handles))
-                    oldest = next((one for one in self._handles if not (one.deleted or one is place)), oldest)
+                    oldest = next(
+                        (one for one in self._handles if not (one.deleted or one is stored)), oldest
+                    )
                     held -= oldest.descriptors
                     evicted.append(self._handles.pop(oldest))
             else:
@@ -312,25 +314,25 @@ class OpenFiles:
             old.close()
         return known or handle
 
-    def _idle_replicas(self, now: float) -> list[Place]:
-        """Return the places to close. Others stay open, because their paths may not lead to them again."""
-        idle = takewhile(lambda place: now >= place.read_at + IDLE_SECONDS, self._handles)
-        return [place for place in idle if place.kind is PlaceKind.REPLICA and not place.deleted]
+    def _idle_replicas(self, now: float) -> list[StoredFile]:
+        """Return the files to close. Others stay open, because their paths may not lead to them again."""
+        idle = takewhile(lambda stored: now >= stored.read_at + IDLE_SECONDS, self._handles)
+        return [stored for stored in idle if stored.kind is StoredFileKind.REPLICA and not stored.deleted]
 
-    def reopen(self, place: Place) -> None:
+    def reopen(self, stored: StoredFile) -> None:
         """Close the cached handle, so that the next reader opens the path again."""
         with self._lock:
-            handle = self._handles.pop(place, None)
+            handle = self._handles.pop(stored, None)
         if handle is not None:
             handle.close()
 
-    def forget(self, place: Place) -> None:
-        """Close the place's file when its last reader is done."""
+    def forget(self, stored: StoredFile) -> None:
+        """Close the file when its last reader is done."""
         with self._lock:
-            place.forgotten = True
-        self.reopen(place)
-        if place.source is not None:
-            self.forget(place.source)
+            stored.forgotten = True
+        self.reopen(stored)
+        if stored.source is not None:
+            self.forget(stored.source)
 
     def close(self) -> None:
         with self._lock:
