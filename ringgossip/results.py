@@ -12,7 +12,7 @@ from ringgossip._base.result_types import LikeDataclass, Result
 from ringgossip.identity import Address, PeerId
 
 if TYPE_CHECKING:
-    from ringgossip.identity.member import MemberFacts
+    from ringgossip.identity.member import MemberMetadata
 
 # --- tuples ---------------------------------------------------------------------------------------
 
@@ -353,7 +353,7 @@ class Member(Result):
     incarnation: int
 
     def __init__(
-        self, peer: PeerId, name: str, state: str, boot: int, incarnation: int, facts: "MemberFacts"
+        self, peer: PeerId, name: str, state: str, boot: int, incarnation: int, facts: "MemberMetadata"
     ) -> None:
         from ringgossip.filters import filters_of
 
@@ -390,11 +390,11 @@ class Member(Result):
         return PeerId(bytes.fromhex(self["id"]))
 
     @property
-    def facts(self) -> "MemberFacts":
+    def facts(self) -> "MemberMetadata":
         """The member's node metadata. What an older peer does not report has its default."""
-        from ringgossip.identity.member import MemberFacts
+        from ringgossip.identity.member import MemberMetadata
 
-        fields = {name: self[name] for name in MemberFacts.__match_args__ if name in self}
+        fields = {name: self[name] for name in MemberMetadata.__match_args__ if name in self}
         converted: dict[str, Any] = {
             "addresses": tuple(map(Address.parse, self["addresses"])),
             "state": self["status"],
@@ -402,7 +402,7 @@ class Member(Result):
             "wants": None if self["wants"] is None else tuple(self["wants"]),
             "abilities": frozenset(self.get("abilities", ())),
         }
-        return MemberFacts(**fields | converted)
+        return MemberMetadata(**fields | converted)
 
 
 class BreakerShape(Result):

@@ -13,7 +13,7 @@ import pytest
 
 import ringgossip
 from ringgossip.errors import ArtifactRefused
-from ringgossip.identity.member import MemberFacts
+from ringgossip.identity.member import MemberMetadata
 from ringgossip.kinds import KINDS, Kind, register_kind
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -58,13 +58,13 @@ def test_a_new_kind_is_replicated_in_the_simulator_beside_a_peer_that_lacks_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     add_replays()
-    facts_of = World.facts_of
+    metadata_of = World.metadata_of
 
-    def without_replays_on_the_last(world: World, index: int) -> MemberFacts:
-        facts = facts_of(world, index)
+    def without_replays_on_the_last(world: World, index: int) -> MemberMetadata:
+        facts = metadata_of(world, index)
         return replace(facts, abilities=facts.abilities - {"kind:replays"}) if index == 3 else facts
 
-    monkeypatch.setattr(World, "facts_of", without_replays_on_the_last)
+    monkeypatch.setattr(World, "metadata_of", without_replays_on_the_last)
     rules = RuleSettings(copies=1)  # so that a returning peer is not offered what others already hold
     specs = [PeerSpec(name, "training", rules=rules) for name in ("a", "b", "c")]
     world = World([*specs, PeerSpec("plain", "training", rules=rules)], seed=1)

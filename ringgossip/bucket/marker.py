@@ -30,7 +30,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.files import write_atomic
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Job, Result, Scanned
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Job, Result, Scanned
 
 _ID: Final = "[0-9a-f]{16}"
 _KEY: Final = re.compile(f"{layout.IDENTITY}/({_ID})-({_ID})")
@@ -116,7 +116,7 @@ class Marker:
             if self._id and _says_what_is_stored(job, result):
                 self._check()
         except OperationFailed as error:
-            return Failed(Culprit.BUCKET, str(error), is_foreign=isinstance(error, _Foreign))
+            return Failed(FailureSource.BUCKET, str(error), is_foreign=isinstance(error, _Foreign))
         if isinstance(result, Scanned):
             is_own = self._id == self._new_id
             return replace(result, requests=result.requests + 1, marker=self._id, is_own_marker=is_own)
@@ -210,5 +210,5 @@ def _may_write(job: Job) -> bool:
 
 def _says_what_is_stored(job: Job, result: Result) -> bool:
     if isinstance(result, Failed):
-        return result.cause is Culprit.OBJECT
+        return result.cause is FailureSource.OBJECT
     return isinstance(job, jobs.Upload | jobs.Describe | jobs.Audit | jobs.Verify)

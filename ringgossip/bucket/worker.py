@@ -25,9 +25,9 @@ from ringgossip.errors import OperationFailed
 from ringgossip.protocol.bucket.jobs import (
     Announce,
     Audit,
-    Culprit,
     Describe,
     Failed,
+    FailureSource,
     FetchChunks,
     FetchManifest,
     Job,
@@ -93,13 +93,15 @@ class Worker:
         try:
             return self._run(job, copied, throttle)
         except BucketError as error:
-            return Failed(Culprit.BUCKET, str(error))
+            return Failed(FailureSource.BUCKET, str(error))
         except Damaged as error:
-            return Failed(Culprit.OBJECT, str(error))
+            return Failed(FailureSource.OBJECT, str(error))
         except OperationFailed as error:
-            return Failed(Culprit.LOCAL, str(error))
+            return Failed(FailureSource.LOCAL, str(error))
         except OSError as error:
-            return Failed(Culprit.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}")
+            return Failed(
+                FailureSource.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}"
+            )
 
     def _run(self, job: Job, copied: Callable[[int], None], throttle: Throttle) -> Result:
         match job:

@@ -7,7 +7,7 @@ from ringgossip.identity import Address, PeerId
 
 
 @dataclass(frozen=True, slots=True)
-class MemberFacts:
+class MemberMetadata:
     """A member's node metadata. Any field may change while the member runs."""
 
     addresses: tuple[Address, ...]  # where to reach it, advertised first; may be empty behind NAT
@@ -29,6 +29,9 @@ class MemberFacts:
     zone: str = ""  # where it is; empty if its node.yaml does not say, or its release has no zones
 
 
+MemberFacts = MemberMetadata  # A running program of an earlier release imports this name late.
+
+
 class MemberState(StrEnum):
     """What we believe of a member, in the order of the numbers on the wire."""
 
@@ -47,7 +50,7 @@ class Member:
     state: MemberState
     boot: int
     incarnation: int
-    facts: MemberFacts
+    facts: MemberMetadata
 
     @property
     def is_live(self) -> bool:

@@ -31,7 +31,7 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.signer import CredentialsSigner
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.bucket.bucket import BucketView
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, Progress, Result
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, FetchChunks, Progress, Result
 from ringgossip.protocol.core import NEVER, UseBucket
 from ringgossip.storage.store import Store
 
@@ -108,7 +108,11 @@ class BucketDriver:
 
         def failed(error: Exception) -> None:
             self._faults.note(f"the bucket's job {type(job).__name__}", error)
-            done(Failed(Culprit.LOCAL, f"{type(error).__name__} in ringgossip; its log has the traceback"))
+            done(
+                Failed(
+                    FailureSource.LOCAL, f"{type(error).__name__} in ringgossip; its log has the traceback"
+                )
+            )
 
         def copied(chunks: int) -> None:
             assert isinstance(job, FetchChunks)

@@ -44,7 +44,7 @@ from ringgossip.node.pending import PendingRequests
 from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.routing import routes_of
 from ringgossip.node.seed_names import watch_seed_names
-from ringgossip.node.settings import apply_reload, check_room_in_metadata, facts_of
+from ringgossip.node.settings import apply_reload, check_room_in_metadata, metadata_of
 from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.node.signer import CredentialsSigner
 from ringgossip.node.wall_clock import watch_calendar
@@ -68,7 +68,7 @@ from ringgossip.protocol.core import (
     SyncAnswered,
     UseBucket,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.membership.seeds import CONFIGURED, RESOLVED
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import Request
@@ -280,7 +280,7 @@ class Engine:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
         self.config, changed, waiting = apply_reload(self.config, config, self.named_kinds)
         core, now = self.core, trio.current_time()
-        self._renew_facts(now)
+        self._renew_metadata(now)
         self.perform(core.change_rules(rules_of(self.config), now))
         self.perform(core.set_seeds(CONFIGURED, self._seeds(), now))
         return changed, waiting
@@ -289,18 +289,18 @@ class Engine:
         """Advertise these temporary abilities, in place of those of the last call with this `by`."""
         if self._advertised.get(by, ()) != abilities and not self.closed:
             self._advertised[by] = abilities
-            self._renew_facts(trio.current_time())
+            self._renew_metadata(trio.current_time())
 
     def _addresses_changed(self) -> None:
         if not self.closed:  # New metadata would undo our leaving.
-            self._renew_facts(trio.current_time())
+            self._renew_metadata(trio.current_time())
 
-    def _renew_facts(self, now: float) -> None:
+    def _renew_metadata(self, now: float) -> None:
         me = self.core.query.member(self.core.me)
         training = me is not None and me.facts.training
         facts = self._facts()
         facts = replace(facts, training=training, abilities=facts.abilities.union(*self._advertised.values()))
-        self.perform(self.core.change_facts(facts, now))
+        self.perform(self.core.change_metadata(facts, now))
 
     def _seeds(self) -> tuple[Address, ...]:
         return tuple(seed for seed in self.config.seeds if seed != self.ports.address)
@@ -314,9 +314,9 @@ class Engine:
             lambda found: self.perform(core.set_seeds(RESOLVED, found, trio.current_time())),
         )
 
-    def _facts(self) -> MemberFacts:
+    def _facts(self) -> MemberMetadata:
         https = None if self.web is None else self.web.address.port
-        return facts_of(
+        return metadata_of(
             self.config, self._own_addresses.current, self.is_embedded, self._joined, https, self.named_kinds
         )
 

@@ -15,7 +15,7 @@ from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
 from ringgossip._base.paths import exists, is_dir
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.newcomers import ABILITIES, Learning
+from ringgossip.protocol.catalog.newcomers import ABILITIES, CatchUp
 from ringgossip.protocol.flag_rows import Newcomer, newcomer, store_authority, store_newcomer
 
 _POLL: Final = 0.5
@@ -33,7 +33,7 @@ class FirstContact:
         self._engine = engine
         self._query = engine.core.query
         self._while_alone = ""
-        self._learning = Learning()
+        self._catch_up = CatchUp()
         self._known_kinds: set[str] = set()
         restored = engine.store.restored
         self._state = newcomer(restored.flags)
@@ -59,7 +59,7 @@ class FirstContact:
         if self._state is Newcomer.NO or kind in self._known_kinds:
             return False
         contacts, is_listed = self._query.contacts(), any(self._query.listed(kind))
-        if self._learning.is_done(self._state, contacts, trio.current_time(), is_listed=is_listed):
+        if self._catch_up.is_done(self._state, contacts, trio.current_time(), is_listed=is_listed):
             self._known_kinds.add(kind)
             return False
         # A seed may have turned out to be this node.

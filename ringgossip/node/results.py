@@ -21,7 +21,7 @@ from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import Problem, verdict
 from ringgossip.protocol.links.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
-from ringgossip.protocol.reachability import Heard, datagram_size
+from ringgossip.protocol.reachability import DialBackResults, datagram_size
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import FORKED, WhyKept
 from ringgossip.protocol.replicas.redundancy.repair import Shortage
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
@@ -303,7 +303,7 @@ def copies_to_json(shortage: Shortage) -> dict[str, Any]:
     }
 
 
-def reach_to_json(heard: Heard, wall_offset: float) -> dict[str, Any]:
+def reach_to_json(heard: DialBackResults, wall_offset: float) -> dict[str, Any]:
     """Return a member's dial-back report as JSON. `wall_offset` converts core time to Unix time."""
     clock = None if heard.clock is None else round(heard.clock[0] - heard.clock[1] - wall_offset, 1)
     return {

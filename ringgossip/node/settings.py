@@ -26,7 +26,7 @@ from ringgossip.protocol.membership.node_metadata import (
     NEAREST,
     NEWCOMER,
     NONCE_BYTES,
-    MemberFacts,
+    MemberMetadata,
     kinds_of,
     make_meta,
     our_abilities,
@@ -35,21 +35,21 @@ from ringgossip.protocol.membership.node_metadata import (
 _MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
 
 
-def facts_of(
+def metadata_of(
     config: PeerConfig,
     own: tuple[Address, ...],
     embedded: bool,
     joined: bool = False,
     https: int | None = None,
     named_kinds: tuple[str, ...] = (),
-) -> MemberFacts:
+) -> MemberMetadata:
     """Return the node metadata that we advertise.
 
     `own` are the addresses of this machine, which count unless `advertise` is set.
     Only an `embedded` peer asks for a longer failure detection timeout, since its program may stall it.
     `joined` marks a token node, and `https` is our HTTPS port number. `named_kinds` are those of the start.
     """
-    return MemberFacts(
+    return MemberMetadata(
         addresses=config.advertise or own,
         role=config.role,
         ephemeral=config.ephemeral,
@@ -65,7 +65,7 @@ def facts_of(
     )
 
 
-def check_room_in_metadata(facts: MemberFacts, config: PeerConfig, signer: Signer) -> None:
+def check_room_in_metadata(facts: MemberMetadata, config: PeerConfig, signer: Signer) -> None:
     """Raise `UsageError` if long names of kinds would make our metadata too large on a bad day.
 
     It grows when this node drains, refuses each kind, or reaches a limit of `keep:`.

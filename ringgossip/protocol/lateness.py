@@ -17,10 +17,10 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.policy.eligibility import No, may_receive
+from ringgossip.protocol.policy.eligibility import Refusal, may_receive
 
 _MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
-_MAX_ARREARS: Final = 1024
+_MAX_MISSING_VERSIONS: Final = 1024
 _SMALL_PER_CALL: Final = 100
 
 
@@ -51,7 +51,7 @@ class Timeline:
         return next((now - version.at for version in self._versions if version.sequence > held), 0.0)
 
 
-class Arrear(NamedTuple):
+class MissingVersion(NamedTuple):
     """A version that a node wants and lacks."""
 
     record: Record
@@ -59,7 +59,7 @@ class Arrear(NamedTuple):
     held: int  # the sequence that the node has; 0 for none
 
 
-class Arrears:
+class MissingVersions:
     """Finds what this node wants and lacks, and what others want and lack of its live files."""
 
     def __init__(self, context: Context, *, wanters: Callable[[Record], Iterable[PeerId]]) -> None:
@@ -87,8 +87,8 @@ class Arrears:
         record = self._versions.visible(key)
         return record is None or record.size < SMALL_BYTES
 
-    def all(self) -> Iterator[Arrear]:
-        """Yield the arrears, some of them twice. Each call covers only some of our small files."""
+    def all(self) -> Iterator[MissingVersion]:
+        """Yield the missing versions, some of them twice. Each call covers only some of our small files."""
         transfer = self._transfer
         incoming = chain(
             (pull.record for pull in transfer.pulls()),
@@ -114,8 +114,8 @@ class Arrears:
         consumers = (member for member in lasting if self._rules.is_wanted_by(member.peer, record))
         return [member.peer for member in consumers if not self._catalog.retired(member.name)]
 
-    def of(self, key: ArtifactKey, peer: PeerId) -> Arrear | None:
-        """Return a node's arrear of one artifact, if it has any."""
+    def of(self, key: ArtifactKey, peer: PeerId) -> MissingVersion | None:
+        """Return the version of one artifact that a node lacks, if any."""
         newest = self._catalog.get(key)
         if newest is None or self._catalog.unlisted(newest):
             return None
@@ -123,7 +123,7 @@ class Arrears:
         if current is None:
             return None  # It is lost, not late.
         held = self._held_here(current) if peer == self._me else self._held_by(peer, current)
-        return None if held is None or held >= current.sequence else Arrear(current, peer, held)
+        return None if held is None or held >= current.sequence else MissingVersion(current, peer, held)
 
     def lacks_room(self, record: Record) -> bool:
         """Return whether only the limits of our disk keep us from downloading a version."""
@@ -182,39 +182,41 @@ def refused_for_room(context: Context) -> Iterator[Record]:
 
 
 def _is_for_disk(verdict: object) -> bool:
-    return isinstance(verdict, No) and verdict.code == "disk"
+    return isinstance(verdict, Refusal) and verdict.code == "disk"
 
 
 class Late(NamedTuple):
-    """An arrear, and its age."""
+    """A missing version, and its age."""
 
     seconds: float
-    arrear: Arrear
+    missing: MissingVersion
 
 
 class Lateness:
-    """The ages of the arrears. The caller samples every few seconds, so a version costs nothing."""
+    """The ages of the missing versions. The caller samples every few seconds, so a version costs nothing."""
 
-    def __init__(self, arrears: Arrears) -> None:
-        self._arrears = arrears
+    def __init__(self, missing_versions: MissingVersions) -> None:
+        self._missing_versions = missing_versions
         self._timelines: dict[tuple[ArtifactKey, PeerId], Timeline] = {}
 
-    def _remaining(self) -> Iterable[Arrear]:
-        return filter(None, (self._arrears.of(key, peer) for key, peer in self._timelines))
+    def _remaining(self) -> Iterable[MissingVersion]:
+        return filter(None, (self._missing_versions.of(key, peer) for key, peer in self._timelines))
 
     def sample(self, now: float) -> None:
-        """Note the new arrears, and forget those that have ended. Of too many, the oldest are followed."""
+        """Track the versions that are newly missing, and forget the others. Of too many, the oldest stay."""
         timelines = {}
-        for record, peer, held in islice(chain(self._remaining(), self._arrears.all()), _MAX_ARREARS):
+        for record, peer, held in islice(
+            chain(self._remaining(), self._missing_versions.all()), _MAX_MISSING_VERSIONS
+        ):
             timeline = self._timelines.get((record.key, peer)) or Timeline()
             timeline.add(record.sequence, now, held=held)
             timelines[record.key, peer] = timeline
         self._timelines = timelines
 
     def worst(self, now: float) -> Late | None:
-        """Return the oldest arrear, if there is any."""
+        """Return the oldest missing version, if there is any."""
         ages = (
-            Late(self._timelines[arrear.record.key, arrear.peer].age(now, held=arrear.held), arrear)
-            for arrear in self._remaining()
+            Late(self._timelines[missing.record.key, missing.peer].age(now, held=missing.held), missing)
+            for missing in self._remaining()
         )
         return max(ages, key=lambda late: late.seconds, default=None)

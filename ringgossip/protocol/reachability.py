@@ -35,7 +35,7 @@ def answer_to(token: bytes) -> bytes:
 
 
 @dataclass(slots=True)
-class Heard:
+class DialBackResults:
     """One helper's results. Each address maps to an error, "" if it connected, or None if pending."""
 
     peer: PeerId
@@ -50,11 +50,11 @@ class Heard:
         return None not in self.addresses.values() and all(self.echoes.values())
 
 
-def datagram_size(heard: Heard) -> int | None:
+def datagram_size(results: DialBackResults) -> int | None:
     """Return the size of the largest echoed datagram; 0 if none came back, None if none was sent."""
-    back = [length for length, came in heard.echoes.items() if came]
+    back = [length for length, came in results.echoes.items() if came]
     if not back:
-        return 0 if heard.echoes else None
+        return 0 if results.echoes else None
     return max(back) + ECHO_HEADER + OVERHEAD_BYTES
 
 
@@ -66,42 +66,42 @@ class Reachability:
         self._membership = membership
         self._dialing = dialing
         self._rng = rng
-        self.heard: list[Heard] = []
+        self.results: list[DialBackResults] = []
         self._tokens: set[bytes] = set()
-        self._requests: dict[int, tuple[Heard, str]] = {}
-        self._numbers: dict[int, tuple[Heard, int]] = {}
+        self._requests: dict[int, tuple[DialBackResults, str]] = {}
+        self._numbers: dict[int, tuple[DialBackResults, int]] = {}
         self._dial_backs: dict[PeerId, list[float]] = {}  # times of recent dial-backs per member
 
     def ask(self) -> Out:
-        """Ask a few members to dial back. The results collect in `heard`."""
-        self.heard, self._tokens, self._requests, self._numbers = [], set(), {}, {}
+        """Ask a few members to dial back. The results collect in `results`."""
+        self.results, self._tokens, self._requests, self._numbers = [], set(), {}, {}
         me, out = self._membership.member(self._me), Out()
         ours = () if me is None else me.facts.addresses
         for peer in sorted(self._dialing.peers()):
             member = self._membership.member(peer)
-            if member is None or len(self.heard) == HELPERS:
+            if member is None or len(self.results) == HELPERS:
                 continue
-            heard = Heard(peer, member.name)
-            self.heard.append(heard)
+            results = DialBackResults(peer, member.name)
+            self.results.append(results)
             for address in ours[:_MAX_ADDRESSES]:
                 request, token = self._rng.getrandbits(32), self._rng.getrandbits(128).to_bytes(16, "big")
-                heard.addresses[str(address)] = None
-                self._requests[request] = (heard, str(address))
+                results.addresses[str(address)] = None
+                self._requests[request] = (results, str(address))
                 self._tokens.add(token)
                 out.append(Send(peer, DialBackWanted(request, str(address), token), LINK))
             if self._membership.datagram_address(peer) is not None:
                 for length in FILLERS:
-                    heard.echoes[length] = False
+                    results.echoes[length] = False
                     # Set the top bit, so that the number always takes five bytes on the wire.
-                    self._numbers[self._rng.getrandbits(31) | 1 << 31] = (heard, length)
+                    self._numbers[self._rng.getrandbits(31) | 1 << 31] = (results, length)
         return [*out, *self.ask_again()]
 
     def ask_again(self) -> Out:
         """Resend the datagrams that have not been echoed, since any of them may have been lost."""
         out = Out()
-        for number, (heard, length) in self._numbers.items():
-            address = self._membership.datagram_address(heard.peer)
-            if address is not None and not heard.echoes[length]:
+        for number, (results, length) in self._numbers.items():
+            address = self._membership.datagram_address(results.peer)
+            if address is not None and not results.echoes[length]:
                 out.append(Send(address, Echo(number, False, bytes(length)), DATAGRAM))
         return out
 
@@ -109,17 +109,17 @@ class Reachability:
         """Handle a dial-back or echo request, or the reply to one of ours."""
         match message:
             case Echo(answer=True):
-                heard, length = self._numbers.get(message.number, (None, 0))
-                if heard is not None and heard.peer == sender and len(message.filler) == length:
-                    heard.echoes[length] = True
+                results, length = self._numbers.get(message.number, (None, 0))
+                if results is not None and results.peer == sender and len(message.filler) == length:
+                    results.echoes[length] = True
             case Echo() if isinstance(source, Address):
                 return [Send(source, Echo(message.number, True, message.filler), DATAGRAM)]
             case DialBackWanted():
                 return self._asked(message, sender, now)
             case DialBackResult():
-                heard, address = self._requests.get(message.request, (None, ""))
-                if heard is not None and heard.peer == sender:
-                    heard.addresses[address], heard.clock = message.reason, (message.clock, now)
+                results, address = self._requests.get(message.request, (None, ""))
+                if results is not None and results.peer == sender:
+                    results.addresses[address], results.clock = message.reason, (message.clock, now)
         return []
 
     def _asked(self, wanted: DialBackWanted, sender: PeerId, now: float) -> Out:

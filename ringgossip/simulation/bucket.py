@@ -21,7 +21,7 @@ from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Result
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Result
 from ringgossip.protocol.core import NEVER, Effect, UseBucket
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
@@ -124,12 +124,12 @@ class BucketJobs:
 
     def _result(self, job: jobs.Job, now: float) -> Result:
         if self.outage:
-            return Failed(Culprit.BUCKET, self.outage)
+            return Failed(FailureSource.BUCKET, self.outage)
         if (
             isinstance(job, jobs.Upload | jobs.Announce)
             and self._core.query.seconds_until_may_send(now) == NEVER
         ):
-            return Failed(Culprit.BUCKET, "this node's send budget is used up")
+            return Failed(FailureSource.BUCKET, "this node's send budget is used up")
         bucket = self._bucket
         mounted = bucket.objects, bucket.uploads
         if bucket.is_unmounted and self._disk.marker_id:
@@ -164,9 +164,9 @@ class BucketJobs:
                 case jobs.Prune():
                     return prune(self._index, job, self._manifest)
         except BucketError as error:
-            return Failed(Culprit.BUCKET, str(error))
+            return Failed(FailureSource.BUCKET, str(error))
         except Damaged as error:
-            return Failed(Culprit.OBJECT, str(error))
+            return Failed(FailureSource.OBJECT, str(error))
         return None
 
     def _upload(self, job: jobs.Upload) -> Result:
@@ -176,7 +176,7 @@ class BucketJobs:
             index.write(description, Form.WITHDRAWN)
             return jobs.Uploaded(is_base=False)
         if not self._disk.has(record.root) or self._disk.unreadable:
-            return Failed(Culprit.LOCAL, "it cannot be read")
+            return Failed(FailureSource.LOCAL, "it cannot be read")
         tip = stored_tip(index, job)
         if job.is_earlier:
             index.mark(record.key.hash, record.sequence)
@@ -214,9 +214,9 @@ class BucketJobs:
         self._manifest(record)
         self._bucket.bytes_downloaded += self._length(job)
         if record.root not in self._disk.partials:
-            return Failed(Culprit.LOCAL, "it is no longer received")
+            return Failed(FailureSource.LOCAL, "it is no longer received")
         for index in bits_of(job.chunks):
             if (write_error := self._disk.write(record.root, index)) is not None:
-                return Failed(Culprit.LOCAL, write_error)
+                return Failed(FailureSource.LOCAL, write_error)
         self._effects.sync_soon()
         return None

@@ -32,7 +32,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Member, Membership
-from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, NodeMetadata
 from ringgossip.protocol.peer.queries import MemberQueries
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.node import Node
@@ -49,7 +49,7 @@ class MembersCore:
         *,
         cluster: str,
         signer: Signer,
-        facts: MemberFacts,
+        facts: MemberMetadata,
         seeds: tuple[Address, ...],
         settings: ProtocolSettings,
         boot: int,
@@ -94,8 +94,8 @@ class MembersCore:
         due, dialing = self.membership.next_wakeup(), self.dialing.next_wakeup()
         return dialing if dialing < due else due
 
-    def change_facts(self, facts: MemberFacts, now: float) -> Out:
-        return self._settle(self.membership.change_facts(facts, now), now)
+    def change_metadata(self, facts: MemberMetadata, now: float) -> Out:
+        return self._settle(self.membership.change_metadata(facts, now), now)
 
     def acquaint(self, metas: tuple[NodeMetadata, ...], now: float) -> None:
         self.membership.acquaint(metas)
@@ -196,7 +196,7 @@ class MembersWorld(World):
         return MembersCore(
             cluster=self.authority.cluster,
             signer=node.signer,
-            facts=self.facts_of(node.index),
+            facts=self.metadata_of(node.index),
             seeds=self.seeds_of(node.index),
             settings=self.settings,
             boot=boot,

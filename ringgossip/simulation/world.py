@@ -30,7 +30,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Choose, Draft, Published, PublishRefused
 from ringgossip.protocol.membership.member_table import STATE_NAMES
-from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFacts, our_abilities, read_meta
+from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberMetadata, our_abilities, read_meta
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, view_problems
@@ -248,7 +248,7 @@ class World:
         return PeerCore(
             cluster=self.authority.cluster,
             signer=node.signer,
-            facts=self.facts_of(node.index),
+            facts=self.metadata_of(node.index),
             seeds=self.seeds_of(node.index),
             settings=spec.settings(self.settings),
             boot=boot,
@@ -277,10 +277,10 @@ class World:
         """Return a peer's seeds: like a real peer, it skips the address that it listens on."""
         return tuple(seed for seed in self._seeds if seed != self.network.addresses[index])
 
-    def facts_of(self, index: int) -> MemberFacts:
+    def metadata_of(self, index: int) -> MemberMetadata:
         """Return the node metadata that a peer advertises according to its spec."""
         spec = self.specs[index]
-        return MemberFacts(
+        return MemberMetadata(
             addresses=(self.network.addresses[index],),
             role=spec.role,
             ephemeral=spec.ephemeral,
@@ -339,8 +339,8 @@ class World:
         self._verb(index, "train")
         node = self.nodes[index]
         if node.core is not None:
-            facts = replace(self.facts_of(index), training=training)
-            node.give(VERB, 0, node.core.change_facts, facts)
+            facts = replace(self.metadata_of(index), training=training)
+            node.give(VERB, 0, node.core.change_metadata, facts)
 
     def move(self, index: int, *, restart: bool = True) -> None:
         """Give a node a new address. With `restart`, also restart its process."""

@@ -16,7 +16,7 @@ from ringgossip.api.verbs import VERBS
 from ringgossip.client import Client
 from ringgossip.errors import PeerGone
 from ringgossip.identity import Address, PeerId
-from ringgossip.identity.member import MemberFacts
+from ringgossip.identity.member import MemberMetadata
 from ringgossip.results import (
     Artifact,
     DrainResult,
@@ -31,7 +31,7 @@ from ringgossip.results import (
     Version,
 )
 
-FACTS = MemberFacts(
+FACTS = MemberMetadata(
     (Address("::1", 7946), Address("gpu-1", 1)),
     role="training",
     ephemeral=True,
@@ -64,7 +64,7 @@ DRAINED = DrainResult(False, 1, ({"artifact": "models/a/b"},), 0.5)
 
 
 RESULTS = {
-    "members": [MEMBER, replace(MEMBER, facts=MemberFacts(()))],
+    "members": [MEMBER, replace(MEMBER, facts=MemberMetadata(()))],
     "transfers": [TRANSFER],
     "uploads": [UPLOAD],
     "explain": WHY,

@@ -11,7 +11,7 @@ from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.worker import Worker
 from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Culprit, Uploaded
+from ringgossip.protocol.bucket.jobs import FailureSource, Uploaded
 from tests.bucket.worker_nodes import CHUNK, history, kept, pair
 from tests.helpers.stores import content
 
@@ -32,7 +32,7 @@ def test_prune_deletes_nothing_if_the_newest_version_is_damaged(folder: Path, tm
     writer, _ = pair(folder, tmp_path)
     records = [writer.publish(content(CHUNK, seed), "net.pt", "models") for seed in range(3)]
     (folder / writer.keys("files")[-1]).unlink()
-    assert writer.worker.run(jobs.Prune(records[-1], expired=False)).cause is Culprit.OBJECT
+    assert writer.worker.run(jobs.Prune(records[-1], expired=False)).cause is FailureSource.OBJECT
     assert len(writer.keys("files")) == 2
 
 

@@ -15,7 +15,7 @@ from ringgossip.bucket.backend import Backend, BucketError, Bytes, Missing, list
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Uploaded
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Uploaded
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.storage.snapshots.helper import CHECK_UP_TO
 from ringgossip.storage.snapshots.process import BROKEN_RULE
@@ -136,7 +136,7 @@ def test_damage_is_reported_and_the_newest_intact_version_is_used(
         versions[writer.publish(data)] = data
     DAMAGE[damage](folder / writer.keys(top)[place])
     failed = reader.fetch(writer.last)
-    assert isinstance(failed, Failed) and failed.cause is Culprit.OBJECT
+    assert isinstance(failed, Failed) and failed.cause is FailureSource.OBJECT
     found = reader.newest(writer.last).records
     assert [record.sequence for record in found] == [intact] * bool(intact)
     assert all(reader.fetch(record) == versions[record] for record in found)
@@ -304,7 +304,7 @@ def test_record_that_release_0_3_would_misread_has_a_key_that_it_skips(folder: P
 def test_interrupted_upload_leaves_no_record(folder: Path, tmp_path: Path) -> None:
     writer, _ = pair(folder, tmp_path)
     record = ALICE.record(manifest_of(content(CHUNK), CHUNK))
-    assert writer.worker.run(jobs.Upload(record, b"")) == Failed(Culprit.LOCAL, "not here")
+    assert writer.worker.run(jobs.Upload(record, b"")) == Failed(FailureSource.LOCAL, "not here")
     assert writer.keys("records") == []
 
 

@@ -13,7 +13,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.peer.machines import Machines
@@ -63,7 +63,7 @@ def rules_of(
     return Rules(
         settings=settings or RuleSettings(),
         timing=ReplicaSettings(),
-        facts=MemberFacts(()),
+        facts=MemberMetadata(()),
         me=me,
         name="p0",
         catalog=catalog,

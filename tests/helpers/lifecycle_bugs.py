@@ -16,7 +16,7 @@ from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
-from ringgossip.protocol.catalog.pointing import Pointing
+from ringgossip.protocol.catalog.pointing import PointerRules
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.download.lifecycle import Lifecycle
@@ -208,7 +208,7 @@ BUGS = {
         lambda original: lambda entry, record: bool(entry.taken),
     ),
     "pointer_does_not_wait": Bug(
-        "folders_right: a pointer came before its target", Pointing, "is_target_there", returns(True)
+        "folders_right: a pointer came before its target", PointerRules, "is_target_there", returns(True)
     ),
     "pointer_holds_nothing": Bug(
         "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])

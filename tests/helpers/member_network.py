@@ -32,9 +32,9 @@ from ringgossip.protocol.core import (
     Stop,
 )
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE
-from ringgossip.protocol.membership.member_table import Standing
+from ringgossip.protocol.membership.member_table import MemberEntry
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata, make_meta, read_meta
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, NodeMetadata, make_meta, read_meta
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Gossip, Hello, Message
@@ -77,7 +77,7 @@ def metadata_of(
 ) -> NodeMetadata:
     """Return node metadata (`NodeMetadata`) signed by the named peer."""
     signer = FreeSigner(certificate(name, generation))
-    said = MemberFacts(**{"addresses": (Address(f"{name}.example", 7946),), **facts})
+    said = MemberMetadata(**{"addresses": (Address(f"{name}.example", 7946),), **facts})
     return make_meta(signer, CLUSTER, said, boot, nonce or name.encode().ljust(8, b"."), version)
 
 
@@ -88,8 +88,8 @@ def pulse_of(meta: NodeMetadata, incarnation: int = 0, digest: int = 0, root: by
 def update_of(
     meta: NodeMetadata, incarnation: int, state: int, accuser: bytes = b"mia.", boot: int | None = None
 ) -> bytes:
-    standing = Standing(meta, incarnation, state).pack(accuser)
-    return standing if boot is None else standing[:8] + boot.to_bytes(8, "big") + standing[16:]
+    entry = MemberEntry(meta, incarnation, state).pack(accuser)
+    return entry if boot is None else entry[:8] + boot.to_bytes(8, "big") + entry[16:]
 
 
 class Lab:
@@ -100,7 +100,7 @@ class Lab:
     ) -> None:
         settings = settings or ProtocolSettings()
         self.address = Address("alice.example", 7946)
-        said = MemberFacts(**{"addresses": (self.address,), **facts})
+        said = MemberMetadata(**{"addresses": (self.address,), **facts})
         self.certificates: dict[PeerId, NodeCertificate] = {}
         self.catalog_root = NO_ROOT
         self.machine = Membership(
@@ -216,7 +216,7 @@ class MemberNetwork:
         seeds: tuple[int, ...] = (0,),
         *,
         generation: int = 1,
-        facts: MemberFacts | None = None,
+        facts: MemberMetadata | None = None,
         boot: int = 1000,
         nonce: bytes | None = None,
         clone_of: Node | None = None,
@@ -224,7 +224,7 @@ class MemberNetwork:
         number = len(self.nodes)
         own = clone_of.certificate if clone_of else certificate(name or f"node-{number}", generation)
         address = address_of(number)
-        facts = replace(facts or MemberFacts((), "selfplay"), addresses=(address,))
+        facts = replace(facts or MemberMetadata((), "selfplay"), addresses=(address,))
         nonce = nonce or number.to_bytes(4, "big") + self.rng.getrandbits(32).to_bytes(4, "big")
         seed_addresses = tuple(address_of(seed) for seed in seeds if seed != number)
         node = Node(number, None, own, boot, nonce, address)  # type: ignore[arg-type]
@@ -233,7 +233,7 @@ class MemberNetwork:
         self.nodes.append(node)
         return node
 
-    def _machine(self, node: Node, facts: MemberFacts, seeds: tuple[Address, ...]) -> Membership:
+    def _machine(self, node: Node, facts: MemberMetadata, seeds: tuple[Address, ...]) -> Membership:
         self._facts, self._seeds = facts, seeds
         node.__dict__["facts"], node.__dict__["seeds"] = facts, seeds
         rng = Random(f"{node.number} {node.boot} {self.rng.getrandbits(32)}")

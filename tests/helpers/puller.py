@@ -209,10 +209,16 @@ class Puller:
         """Assert that the scheduler's and the downloads' bookkeeping agree."""
         total = 0
         for source in self.transfer.scheduler.sources.values():
-            assert source.outstanding == sum(sum(ask.waiting.values()) for ask in source.asks.values())
-            assert source.chunks == sum(len(ask.waiting) for ask in source.asks.values())
+            assert source.outstanding == sum(
+                sum(pending.waiting.values()) for pending in source.requests.values()
+            )
+            assert source.chunks == sum(len(pending.waiting) for pending in source.requests.values())
             # A late chunk counts again once it starts to arrive, so it may exceed the limit.
-            arriving = (ask.waiting.get(index, 0) for ask in source.asks.values() for index in ask.begun)
+            arriving = (
+                pending.waiting.get(index, 0)
+                for pending in source.requests.values()
+                for index in pending.begun
+            )
             total += source.outstanding - sum(arriving)
         assert total <= self.transfer._settings.in_flight
         for pull in self.transfer.pulls():
@@ -220,9 +226,9 @@ class Puller:
                 continue
             waiting: dict[int, int] = {}
             for source in self.transfer.scheduler.sources.values():
-                for ask in source.asks.values():
-                    if ask.root == pull.root and not ask.pages:
-                        for index in ask.waiting:
+                for pending in source.requests.values():
+                    if pending.root == pull.root and not pending.pages:
+                        for index in pending.waiting:
                             waiting[index] = waiting.get(index, 0) + 1
             assert waiting == pull.asked
             parts = [pull.have.as_int(), pull.copying, pull.needed, sum(1 << index for index in pull.asked)]

@@ -11,7 +11,7 @@ from ringgossip.identity.tokens import make_token
 from ringgossip.net.ports import Ports, open_ports
 from ringgossip.node import own_address
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.settings import facts_of
+from ringgossip.node.settings import metadata_of
 from ringgossip.protocol.membership.node_metadata import NEAREST
 from tests.helpers.peer_configs import config as config
 from tests.helpers.waiting import until_async
@@ -123,4 +123,4 @@ async def test_join_token_gets_no_loopback_seed_while_the_network_is_down(config
 def test_members_may_choose_only_among_found_addresses(config, found, is_explicit, is_free) -> None:
     own = (Address("10.8.0.2", 1), Address("192.168.1.2", 1))[:found]
     settings = replace(config("alice"), advertise=own if is_explicit else ())
-    assert (NEAREST in facts_of(settings, own, embedded=False).abilities) is is_free
+    assert (NEAREST in metadata_of(settings, own, embedded=False).abilities) is is_free

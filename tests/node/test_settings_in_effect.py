@@ -137,7 +137,7 @@ def test_a_database_with_fewer_games_is_not_pushed(tmp_path: Path) -> None:
         world.run(0.5)
         origin = core(world, 0)
         (record,) = origin.machines.catalog.records("games")
-        pushed[least] = len(origin.machines.spreading.push_targets(record, world.now)[0])
+        pushed[least] = len(origin.machines.target_selection.push_targets(record, world.now)[0])
         world.run(30.0)
         assert len(world.nodes[1].disk.holdings) == 1, "gossip brings it in any case"
     assert pushed == {"5": 1, "50": 0}

@@ -7,7 +7,7 @@ import pytest
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.protocol.upload.compression import SLOW_LINE, Line, is_slow
+from ringgossip.protocol.upload.compression import SLOW_LINE, SendRate, is_slow
 from ringgossip.simulation.net.network import Constant, Weather
 from ringgossip.simulation.specs import PeerSpec
 from tests.helpers.cores import core, holders, world_of
@@ -45,7 +45,7 @@ def test_long_link_suspends_batching_but_not_the_allowance_for_probes() -> None:
 
 @pytest.mark.parametrize("lagging", [False, True])
 def test_lagging_node_does_not_take_a_link_for_slow(lagging: bool) -> None:
-    line = Line()
+    line = SendRate()
     for second in range(1, 5):
         line.moved(int(SLOW_LINE / 4), 1.0, float(second), lagging)
     assert is_slow(line.meter.rate) is not lagging

@@ -23,7 +23,7 @@ class Pair:
         self.world = World([PeerSpec("player"), PeerSpec("other", rules=slow)], seed=1)
         self.world.start(0, 1)
         self.world.run(15.0)
-        self._sides = [Lateness(core(self.world, index).query.arrears) for index in (0, 1)]
+        self._sides = [Lateness(core(self.world, index).query.missing_versions) for index in (0, 1)]
         self.play(size=1000, versions=1)
         self.world.run(90.0)
         assert core(self.world, 1).query.inventory_versions()

@@ -9,7 +9,7 @@ from ringgossip.protocol.reachability import (
     ECHO_HEADER,
     FILLERS,
     MAX_DIAL_BACKS,
-    Heard,
+    DialBackResults,
     answer_to,
     datagram_size,
 )
@@ -23,13 +23,13 @@ from tests.helpers.cores import core, give_input, quiet, world_of
 TOKEN = bytes(16)
 
 
-def heard_by(world: World, index: int) -> list[Heard]:
+def heard_by(world: World, index: int) -> list[DialBackResults]:
     """Run a reachability check from peer `index` and return the results after ten seconds."""
     asking = core(world, index)
     for again in (False, *[True] * 9):
         give_input(world.nodes[index], asking.ask_reachability, again)
         world.run(1.0)
-    return asking.machines.reachability.heard
+    return asking.machines.reachability.results
 
 
 def test_open_peer_is_reachable_by_connection_and_datagram() -> None:
@@ -38,7 +38,7 @@ def test_open_peer_is_reachable_by_connection_and_datagram() -> None:
         assert list(heard.addresses.values()) == [""]
         assert datagram_size(heard) == 1232
         assert heard.clock is not None and heard.complete
-    assert len(core(world, 0).machines.reachability.heard) == 2
+    assert len(core(world, 0).machines.reachability.results) == 2
 
 
 def test_peer_behind_nat_is_reported_unreachable() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy import census, eligibility, rules
-from ringgossip.protocol.policy.eligibility import YES, No
+from ringgossip.protocol.policy.eligibility import YES, Refusal
 from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.replicas.assignment import local_demand
 from ringgossip.protocol.replicas.assignment.offering import Offering
@@ -34,7 +34,7 @@ def without(code: str) -> Callable[..., Any]:
 
     def forgetful(*arguments: Any) -> Any:
         verdict = judge(*arguments)
-        return YES if isinstance(verdict, No) and verdict.code == code else verdict
+        return YES if isinstance(verdict, Refusal) and verdict.code == code else verdict
 
     return forgetful
 

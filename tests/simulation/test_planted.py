@@ -21,7 +21,7 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.membership.failure_detector import Suspicion
 from ringgossip.protocol.membership.local_node import LocalNode
-from ringgossip.protocol.membership.member_table import Standing
+from ringgossip.protocol.membership.member_table import MemberEntry
 from ringgossip.protocol.peer import PeerCore, on_copies
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.policy.eligibility import YES
@@ -307,17 +307,17 @@ def copies_not_heard(patch: pytest.MonkeyPatch) -> None:
 
 def last_word_wins(patch: pytest.MonkeyPatch) -> None:
     """Any statement about a member overrides any other."""
-    patch.setattr(Standing, "is_overridden_by", lambda *_: True)
+    patch.setattr(MemberEntry, "is_overridden_by", lambda *_: True)
 
 
 def the_dead_come_back(patch: pytest.MonkeyPatch) -> None:
     """Within one incarnation, the latest update wins instead of the most severe state."""
 
-    def is_overridden_by(standing: Standing, boot: int, incarnation: int, state: int) -> bool:
-        here = (standing.meta.boot, standing.incarnation)
-        return (boot, incarnation) > here or ((boot, incarnation) == here and state != standing.state)
+    def is_overridden_by(entry: MemberEntry, boot: int, incarnation: int, state: int) -> bool:
+        here = (entry.meta.boot, entry.incarnation)
+        return (boot, incarnation) > here or ((boot, incarnation) == here and state != entry.state)
 
-    patch.setattr(Standing, "is_overridden_by", is_overridden_by)
+    patch.setattr(MemberEntry, "is_overridden_by", is_overridden_by)
 
 
 def news_for_ever(patch: pytest.MonkeyPatch) -> None:

@@ -84,7 +84,7 @@ def test_keeper_of_a_predecessor_is_not_late_for_the_file_that_it_has_evicted():
         Holding(b"", entry_of(newest)), trainer.me
     )  # as after its eviction
     assert player.machines.replica_map.latest_sequences(newest.key.hash)[trainer.me] == 1
-    assert player.query.arrears.of(newest.key, trainer.me) is None
+    assert player.query.missing_versions.of(newest.key, trainer.me) is None
 
 
 def test_lasting_author_does_not_let_the_last_lasting_replica_go():

@@ -120,7 +120,7 @@ def test_lag_is_still_known_while_all_trainers_are_away():
     world.crash(1)
     play(world, PLAYER, [1])
     world.run(300.0)
-    assert len(list(core(world, PLAYER).query.arrears.all())) == 2
+    assert len(list(core(world, PLAYER).query.missing_versions.all())) == 2
 
 
 def test_newcomer_gets_the_records_of_models_before_those_of_games(monkeypatch):

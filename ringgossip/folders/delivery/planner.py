@@ -39,7 +39,7 @@ from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
 from ringgossip.folders.delivery.scored_folders import ListingOf, ScoredFolders
 from ringgossip.folders.delivery.sidecars import SidecarDeliveries
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.peer.queries import Queries
@@ -307,7 +307,7 @@ class Planner:
 
     def decide(
         self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool = False
-    ) -> PutVersion | Otherwise:
+    ) -> PutVersion | WhenMissing:
         """Decide what to do at a slot's path, and note what the slot waits for.
 
         The catalog chooses a version. If the rest of its save is missing, an earlier one takes its place, or
@@ -325,7 +325,7 @@ class Planner:
         # A checksum file that came as a sidecar changes with its model, and not on its own.
         if self._sidecars.model_of_checksum(slot) is not None:
             self._saves.forget(slot)
-            return Otherwise.LEAVE
+            return WhenMissing.LEAVE
         entry = self.entry(slot)
         last_check = self._sidecars.take_last_check(slot, now)
         chosen = self._choose(slot, rule, entry, now)
@@ -335,7 +335,7 @@ class Planner:
             self._saves.forget(slot)
         if not isinstance(chosen, Record):
             # The file goes or is gone, so `has` must stop reporting that the user's own file is there.
-            if chosen is Otherwise.REMOVE or (entry and entry.is_away):
+            if chosen is WhenMissing.REMOVE or (entry and entry.is_away):
                 self.users.pop(slot.path, None)
             return chosen
         record, swap = self._fit_to_save(slot, chosen, now) if is_of_a_save else (chosen, Swap())
@@ -344,7 +344,7 @@ class Planner:
         if self.users.get(slot.path) != record:
             self.users.pop(slot.path, None)
         if record is None:
-            return Otherwise.HELD
+            return WhenMissing.HELD
         bundle, not_before = self._sidecars.choose(slot, record, entry, last_check, now)
         # A link shows the next version once it is downloaded, even beside old sidecars or an outdated
         # pointer. So copy a file that has sidecars, is a pointer or a `latest`, or is named by one.
@@ -395,7 +395,7 @@ class Planner:
             self.held.add(slot)
         return decision.record, decision.swap
 
-    def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
+    def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | WhenMissing:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
         if entry is None:
             return self._pointers.choose(slot, rule, entry=None, pointers=[], now=now)
@@ -405,23 +405,23 @@ class Planner:
         to_name = [] if entry.is_away else self._pointers.pointing_to(slot)
         to_content = [pointer for pointer in to_name if pointer.target in contents]
         chosen = self._pointers.choose(slot, rule, entry, to_content, now)
-        if chosen is Otherwise.HELD and not self.query.is_unlisted(entry.key):
+        if chosen is WhenMissing.HELD and not self.query.is_unlisted(entry.key):
             self.held.add(slot)
             pointer = to_content[0].key.name
             self.notes[slot.path] = f"keeps version {entry.sequence} until {pointer} names another"
-        if chosen is Otherwise.RENAMED:
+        if chosen is WhenMissing.RENAMED:
             chosen = self._renames.decide(slot, entry)
         # A program opens the name that it reads in a pointer, even if another author's content is there now.
         # With `by_node`, each author has its own slot, so only the pointers to this content keep the file.
         pointers = to_content if slot.origin else to_name
-        if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
-            return Otherwise.HELD
-        if chosen is Otherwise.REMOVE and self._is_expired_copy(entry):
+        if chosen is WhenMissing.REMOVE and pointers and not entry.is_link:
+            return WhenMissing.HELD
+        if chosen is WhenMissing.REMOVE and self._is_expired_copy(entry):
             # `step-5/` has expired, but stays for as long as a `latest` file names it.
             latest = self._pointers.keep_for_latest(slot)
-            chosen = chosen if latest is None else Otherwise.HELD
-        if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
-            return Otherwise.LEAVE  # The driver's periodic check of delivered paths marks it again.
+            chosen = chosen if latest is None else WhenMissing.HELD
+        if chosen is WhenMissing.REMOVE and self._may_be_last_model(entry):
+            return WhenMissing.LEAVE  # The driver's periodic check of delivered paths marks it again.
         return chosen
 
     def _is_expired_copy(self, entry: Entry) -> bool:

@@ -12,7 +12,7 @@ from ringgossip.content.named_paths import is_within, named_path
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
 from ringgossip.folders.delivery.folder import Folder
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import Entry
 
 
@@ -51,7 +51,7 @@ class PointerDeliveries:
 
     def choose(
         self, slot: Slot, rule: DeliverRule, entry: Entry | None, pointers: list[Entry], now: float
-    ) -> Record | Otherwise:
+    ) -> Record | WhenMissing:
         """Return the catalog's choice, given the delivered `pointers` that name the slot's present content.
 
         If the slot is itself a pointer, note the targets that it waits for. When those change, search for an

@@ -10,7 +10,7 @@ from posixpath import basename, splitext
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.delivery.folder import Folder
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import Entry
 
 
@@ -42,7 +42,7 @@ class Renames:
             for old in renames._old_names.pop(rename_key, ()):
                 renames._folder.mark(old)
 
-    def decide(self, slot: Slot, entry: Entry) -> Otherwise:
+    def decide(self, slot: Slot, entry: Entry) -> WhenMissing:
         """Decide whether to remove the old path of a file that its author has renamed.
 
         Return `REMOVE` if the file is delivered under its new name. Otherwise return `RENAMED`, which keeps
@@ -51,13 +51,13 @@ class Renames:
         renamed = self._query.record(entry.key)
         root = "" if renamed is None else renamed.root.hex()
         if any(self._successors(entry, root)) or self._is_in_other_folder(entry, root):
-            return Otherwise.REMOVE
+            return WhenMissing.REMOVE
         # A trainer's `canonical.db` has become `games/canonical.db`, which this folder will never get.
         moved = self._excluded.get(entry.key._replace(name=basename(entry.key.name)))
         if moved is not None and self._folder.is_excluded(moved) and self._query.is_current_name(moved):
-            return Otherwise.REMOVE
+            return WhenMissing.REMOVE
         self._old_names.setdefault(entry.key.origin if KINDS[slot.kind].has_games else root, {})[slot] = None
-        return Otherwise.RENAMED
+        return WhenMissing.RENAMED
 
     def _is_in_other_folder(self, old: Entry, root: str) -> bool:
         """Return whether another folder may have these renamed games, with `dedupe` in both rules.

@@ -41,7 +41,7 @@ from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.engine import Engine
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.core import Emit
 from ringgossip.storage.delivery.folder import DeliveryFolder
@@ -637,17 +637,17 @@ class Destination:
             await self._thread.call(partial(files.note_deleted, path, mirrored and not is_recalled))
         now = trio.current_time()
         match self.planner.decide(slot, rule, now, mirrored):
-            case Otherwise.HELD:
+            case WhenMissing.HELD:
                 self._planned_in_vain += trio.current_time() - now
-            case Otherwise.LATER:
+            case WhenMissing.LATER:
                 raise Unsettled
-            case Otherwise.REMOVE if any(one._is_opening() for one in self._all()):
+            case WhenMissing.REMOVE if any(one._is_opening() for one in self._all()):
                 raise Unsettled  # The ledger of another folder may have a pointer to this file.
-            case Otherwise.REMOVE if self._leads_to_database(turn.before):
+            case WhenMissing.REMOVE if self._leads_to_database(turn.before):
                 raise Unsettled  # It is being repaired or deleted. A reader would create an empty file.
-            case Otherwise.REMOVE if self._has_writer(turn.before):
+            case WhenMissing.REMOVE if self._has_writer(turn.before):
                 raise Unsettled  # The same; and in a shared folder, the link is about to become the user's.
-            case Otherwise.REMOVE:
+            case WhenMissing.REMOVE:
                 if slot.kind == "models" and await self._thread.call(partial(files.is_link_target, path)):
                     raise Unsettled
                 if turn.before is not None and turn.before.prefixes:

@@ -24,7 +24,7 @@ class NodeLag:
         self._query = engine.core.query
         self._sync_seconds = engine.store.sync_seconds
         self._unsent = unsent
-        self._lateness = Lateness(self._query.arrears)
+        self._lateness = Lateness(self._query.missing_versions)
 
     def sample(self) -> None:
         """Note which versions are late now. Call it every few seconds."""
@@ -55,15 +55,15 @@ class NodeLag:
         late = self._lateness.worst(trio.current_time())
         if late is None or late.seconds <= _MAX_LAG:
             return found
-        if late.arrear.peer == self._me:
+        if late.missing.peer == self._me:
             return [*found, self._late_here(late)]
         return found or [self._late_there(late)]
 
     def _late_here(self, late: Late) -> Problem:
-        record = late.arrear.record
+        record = late.missing.record
         cause = self._query.why_not_here(record, trio.current_time())
         text = f"{record.key.text} is {seconds_text(late.seconds)} late here: {cause}"
-        if self._query.arrears.lacks_room(record):
+        if self._query.missing_versions.lacks_room(record):
             return problem("lagging", text, "free some space on this disk")
         if self._query.awaits_disk(record.key) and self._sync_seconds() >= _SLOW_SYNC:
             return problem("lagging", text + self._sync_text(), _SPARE_THE_DISK)
@@ -74,10 +74,10 @@ class NodeLag:
         )
 
     def _late_there(self, late: Late) -> Problem:
-        key = late.arrear.record.key
-        node = self._query.name_of(late.arrear.peer)
+        key = late.missing.record.key
+        node = self._query.name_of(late.missing.peer)
         text = f"{key.text} is {seconds_text(late.seconds)} late on {node}, which wants it"
-        if not any(member.is_live and member.peer == late.arrear.peer for member in self._query.members()):
+        if not any(member.is_live and member.peer == late.missing.peer for member in self._query.members()):
             return problem(
                 "lagging",
                 f"{text}: it is stopped or unreachable",

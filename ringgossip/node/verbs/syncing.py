@@ -23,7 +23,7 @@ from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.unindexed import unindexed_last_copies
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Emit
-from ringgossip.protocol.requests.answers import Short, SyncRequest
+from ringgossip.protocol.requests.answers import SyncRequest, UnderReplicated
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import DrainResult, SyncResult
 from ringgossip.storage.published.prepared import Progress
@@ -186,7 +186,7 @@ class SyncVerbs:
         unpublished += [] if is_stop else self.games_in_doubt()
         data, unknown = self._engine.store.data, unindexed_last_copies(self._engine)
         report = replace(
-            report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in unknown), *report.below)
+            report, below=(*(UnderReplicated(name, 0, 0, 1, None, 0.0) for name in unknown), *report.below)
         )
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
         not_covered += self._shares.rejected_copies()

@@ -125,7 +125,7 @@ class VersionVerbs:
                 )
         folders = self._deliveries.getting(kind, name) if delivered else []
         deadline = trio.current_time() + request.timeout
-        standing = self._standing(kind, name)
+        listed = self._listed_authors(kind, name)
         arrived = await WaitForArrival(self._engine, folders, request).run()
         if isinstance(arrived, Found):
             return self._delivered(arrived, "")
@@ -139,7 +139,7 @@ class VersionVerbs:
                 if kind == "models":
                     await self._meet_members((deadline - trio.current_time()) / 2)
                 await saves.judged(deadline)
-                if version is None and standing != self._standing(kind, name):
+                if version is None and listed != self._listed_authors(kind, name):
                     left = max(0.0, deadline - trio.current_time())
                     return await self.wait_for(
                         kind, name, origin=origin, newer_than=newer_than, timeout=left, delivered=True
@@ -169,7 +169,7 @@ class VersionVerbs:
         left = max(0.0, deadline - trio.current_time())
         return await self.wait_for(kind, name, origin=origin, newer_than=record.sequence, timeout=left)
 
-    def _standing(self, kind: str, name: str) -> set[tuple[str, bool]]:
+    def _listed_authors(self, kind: str, name: str) -> set[tuple[str, bool]]:
         """Return whose model counts, and whether its file here has come back from a backup."""
         names = (name, f"{name}/") if kind == "models" else ()
         counting = filter(None, (self._query.latest(kind, spelling) for spelling in names))

@@ -14,8 +14,8 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.events import BucketRecovered, BucketTrouble
 from ringgossip.protocol.bucket.jobs import (
     Announce,
-    Culprit,
     Failed,
+    FailureSource,
     Job,
     Prune,
     Rebase,
@@ -108,7 +108,7 @@ class Access:
         return self._worked(health, job)
 
     def _failed(self, health: Health, job: Job, failed: Failed, now: float) -> Out:
-        if failed.cause is not Culprit.BUCKET and not is_probe(job):
+        if failed.cause is not FailureSource.BUCKET and not is_probe(job):
             return []
         if health.works or is_probe(job):  # Jobs that ran at the same time count as one failure.
             health.retry_at = now + health.backoff.failed(self._rng)

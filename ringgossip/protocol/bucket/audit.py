@@ -14,7 +14,7 @@ from ringgossip.content.record import Record
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
-from ringgossip.protocol.bucket.jobs import Audit, Culprit, Failed
+from ringgossip.protocol.bucket.jobs import Audit, Failed, FailureSource
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketChanged, Out
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
@@ -99,9 +99,9 @@ class Auditor:
             if not isinstance(result, Failed):
                 self._contents.audited.add(entry_of(job.record))
                 return [BucketChanged(job.record.key.hash, b"")]
-            is_damaged = result.cause is Culprit.OBJECT
+            is_damaged = result.cause is FailureSource.OBJECT
             return self._discovery.found_damaged(job.record, result.reason, now) if is_damaged else []
-        if isinstance(result, Failed) and result.cause is Culprit.OBJECT:
+        if isinstance(result, Failed) and result.cause is FailureSource.OBJECT:
             self._due = now
             return self._discovery.found_damaged(job.record, result.reason, now)
         self._due = now + (SCAN_INTERVAL if isinstance(result, Failed) else result * _SECONDS_PER_REQUEST)

@@ -25,7 +25,7 @@ from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchManifest
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, FetchChunks, FetchManifest
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
@@ -176,9 +176,9 @@ class Fetches:
         if self._fetching.get(key) == record:
             del self._fetching[key]
         out = self._transfer.phases.bucket_failed(record, now)
-        if result.cause is Culprit.OBJECT:
+        if result.cause is FailureSource.OBJECT:
             out += self._discovery.found_damaged(record, result.reason, now)
-        elif result.cause is Culprit.LOCAL and not was_cancelled:
+        elif result.cause is FailureSource.LOCAL and not was_cancelled:
             count = self._failures.get(key, (0, now))[0] + 1
             self._failures[key] = count, now + _RETRY.delay(count)
             line = f"{key.text}@{record.sequence} cannot be fetched: {result.reason}"

@@ -204,7 +204,7 @@ class Unproven:
     bases: int
 
 
-class Culprit(Enum):
+class FailureSource(Enum):
     """What is at fault for a failed job."""
 
     BUCKET = "bucket"  # it is unreachable, or refuses us; every other job would fail too
@@ -216,7 +216,7 @@ class Culprit(Enum):
 class Failed:
     """The result of a job that failed. `reason` is one line for the user."""
 
-    cause: Culprit
+    cause: FailureSource
     reason: str
     is_foreign: bool = False  # The bucket answers, but its marker is gone or is not ours.
 

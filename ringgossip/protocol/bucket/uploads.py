@@ -28,7 +28,7 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.bucket.held_saves import HeldSaves
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Unproven, Upload, Uploaded
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Prune, Rebase, Unproven, Upload, Uploaded
 from ringgossip.protocol.bucket.joint_steps import LONGEST_WAIT, JointSteps
 from ringgossip.protocol.bucket.next_save import NextSave
 from ringgossip.protocol.bucket.prune_queue import PruneQueue
@@ -293,14 +293,14 @@ class Uploads:
             self._base_at = now + _BASE_RETRY
         elif isinstance(job, Upload):
             self.to_prune.interrupted(record)
-            if failed.cause is not Culprit.BUCKET and record == self._saves.version(key_hash):
+            if failed.cause is not FailureSource.BUCKET and record == self._saves.version(key_hash):
                 self._saves.leave(key_hash)
-        if failed.cause is Culprit.OBJECT:
+        if failed.cause is FailureSource.OBJECT:
             return self._discovery.found_damaged(record, failed.reason, now)
         if failed.is_foreign:
             return []  # `Access` reports it.
         if isinstance(job, Upload):
-            if failed.cause is Culprit.BUCKET or self._is_replaced(job):
+            if failed.cause is FailureSource.BUCKET or self._is_replaced(job):
                 return []
             if (pending := self._pending.get(key_hash)) is not None:
                 pending.not_before = pending.back_off(now)

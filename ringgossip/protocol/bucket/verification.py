@@ -10,7 +10,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Verify
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Verify
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
@@ -83,7 +83,7 @@ class Verification:
         if failed is None:
             self._verified = _recent(self._verified, now) | {entry: now}
             return self._confirm(entry, waiting)
-        if failed.cause is Culprit.OBJECT:
+        if failed.cause is FailureSource.OBJECT:
             return self._discovery.found_damaged(job.record, failed.reason, now)
         return []
 

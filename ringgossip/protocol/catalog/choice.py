@@ -66,7 +66,7 @@ class Slot(NamedTuple):
         return f"{self.origin}/{self.name}" if self.origin else self.name
 
 
-class Otherwise(Enum):
+class WhenMissing(Enum):
     """What to do with a path for which there is no version to deliver."""
 
     LEAVE = auto()
@@ -160,15 +160,15 @@ class Choice:
 
     def delivery(
         self, slot: Slot, delivered: Entry | None, now: float = 0.0, *, once: bool = False
-    ) -> Record | Otherwise:
+    ) -> Record | WhenMissing:
         """Return the version that belongs at a slot's path. With `once`, never a content that was taken."""
         chosen = self._chosen(slot, delivered, now)
         if not isinstance(chosen, Record):
             return chosen
         if delivered is not None and (once or delivered.is_away) and delivered.was_taken(chosen):
-            return Otherwise.LEAVE
+            return WhenMissing.LEAVE
         is_new = delivered is None or precedence(delivered) != precedence(chosen)
-        return Otherwise.LATER if is_new and self._first_read.is_reading(slot.kind, slot.name) else chosen
+        return WhenMissing.LATER if is_new and self._first_read.is_reading(slot.kind, slot.name) else chosen
 
     def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
         """Return the versions that may get the path. With `all_here`, as if this node had every replica."""
@@ -265,14 +265,14 @@ class Choice:
 
         return [max(listed, key=rank)]
 
-    def _chosen(self, slot: Slot, delivered: Entry | None, now: float) -> Record | Otherwise:
+    def _chosen(self, slot: Slot, delivered: Entry | None, now: float) -> Record | WhenMissing:
         listed = self.candidates(slot, delivered, now, all_here=False)
         last = None if listed or slot.origin == self._name else self._last_of_series(slot)
         if last is not None:
-            return last if delivered is None or is_older(delivered, last) else Otherwise.LEAVE
+            return last if delivered is None or is_older(delivered, last) else WhenMissing.LEAVE
         local = self._best_local(slot, listed, delivered)
         if delivered is None:
-            return local or Otherwise.LEAVE
+            return local or WhenMissing.LEAVE
         return self._instead_of(delivered, local, listed)
 
     def _best_local(self, slot: Slot, listed: list[Record], delivered: Entry | None) -> Record | None:
@@ -302,26 +302,28 @@ class Choice:
         has_deleted_games = descent(local, winner).may_lack_data or deleted_between(local, winner) > 0
         return has_deleted_games and refusal_code(self._wants.our_verdict(winner)) == "evicted"
 
-    def _instead_of(self, delivered: Entry, local: Record | None, listed: list[Record]) -> Record | Otherwise:
+    def _instead_of(
+        self, delivered: Entry, local: Record | None, listed: list[Record]
+    ) -> Record | WhenMissing:
         """Return what becomes of a path that holds a delivery, given the best local version."""
         newest = self._catalog.get(delivered.key)
         if newest is None:
-            return local or Otherwise.LEAVE  # The index was lost, and the record has yet to come back.
+            return local or WhenMissing.LEAVE  # The index was lost, and the record has yet to come back.
         copy = self._versions.visible(newest.key) or self._shared_storage.shared_copy(newest.key)
         if self._endings.is_set_aside(newest.key):
             copy = None
         if delivered.is_link and copy is None:
-            return local or Otherwise.REMOVE  # The link dangles.
+            return local or WhenMissing.REMOVE  # The link dangles.
         if local is not None and not self._is_ahead(delivered, local, listed):
             return local
         if self._flags.is_pinned(newest.key):
-            return Otherwise.LEAVE
+            return WhenMissing.LEAVE
         has_expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED
         if has_expired and copy is None and self.winning_version(listed) is None:
-            return Otherwise.REMOVE  # A delivery ends with its replica, so the guard decides about both.
+            return WhenMissing.REMOVE  # A delivery ends with its replica, so the guard decides about both.
         if not listed and newest.attrs.renamed and not has_expired:
-            return Otherwise.RENAMED
-        return Otherwise.LEAVE
+            return WhenMissing.RENAMED
+        return WhenMissing.LEAVE
 
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""

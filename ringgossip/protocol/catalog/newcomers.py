@@ -32,7 +32,7 @@ class Contacts(NamedTuple):
     in_step: Collection[PeerId]
 
 
-class Learning:
+class CatchUp:
     """Judges the contacts of one newcomer."""
 
     def __init__(self) -> None:

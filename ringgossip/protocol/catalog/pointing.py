@@ -11,7 +11,7 @@ from ringgossip.content.order import Stamped, is_older, latest, precedence
 from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Choice, Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
@@ -46,7 +46,7 @@ def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there
     return None
 
 
-class Pointing:
+class PointerRules:
     """Amends the decisions of `Choice.delivery`. It has no state of its own."""
 
     def __init__(self, context: Context, *, choice: Choice) -> None:
@@ -63,11 +63,11 @@ class Pointing:
         once: bool = False,
         is_there: IsThere = lambda _: True,
         pointers: Sequence[Stamped] = (),
-    ) -> Record | Otherwise:
+    ) -> Record | WhenMissing:
         """Return what belongs at a slot's path. `pointers` are the delivered ones that name `delivered`."""
         chosen = self._choice.delivery(slot, delivered, now, once=once)
         if delivered is not None and pointers and self._is_held(chosen, delivered, pointers):
-            return Otherwise.HELD
+            return WhenMissing.HELD
         if not isinstance(chosen, Record):
             return chosen
         target = target_of(chosen)
@@ -75,9 +75,9 @@ class Pointing:
             return chosen
         stand_in = first_usable(self._stand_ins(slot, chosen), delivered, is_there)
         if stand_in is None:
-            return Otherwise.LEAVE
+            return WhenMissing.LEAVE
         is_taken = once and delivered is not None and taken_mark(stand_in) in delivered.taken
-        return Otherwise.LEAVE if is_taken else stand_in
+        return WhenMissing.LEAVE if is_taken else stand_in
 
     def target_slots(self, folder: Folder, target: Target) -> set[Slot]:
         """Return the slots in a folder that some author's artifact of the target's name has."""
@@ -105,9 +105,9 @@ class Pointing:
         found = (*self._versions.claimed_versions(newest.key), self._choice.readable(newest))
         return [version for version in found if version is not None and version.sequence > since]
 
-    def _is_held(self, chosen: Record | Otherwise, delivered: Entry, pointers: Sequence[Stamped]) -> bool:
+    def _is_held(self, chosen: Record | WhenMissing, delivered: Entry, pointers: Sequence[Stamped]) -> bool:
         if not isinstance(chosen, Record):
-            return chosen is Otherwise.REMOVE and not delivered.is_link
+            return chosen is WhenMissing.REMOVE and not delivered.is_link
         # No pointer follows a rollback, a withdrawal or another author's version, so those do not wait.
         if chosen.key != delivered.key or is_rollback(chosen) or delivered.sequence <= chosen.attrs.since:
             return False

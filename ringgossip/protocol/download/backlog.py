@@ -17,7 +17,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Emit, NeedLink, Out
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
-from ringgossip.protocol.download.supply import Supply
+from ringgossip.protocol.download.supply import SourceAvailability
 from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -34,7 +34,7 @@ class Backlog:
         *,
         settings: DownloadSettings,
         demand: LocalDemand,
-        supply: Supply,
+        availability: SourceAvailability,
         queue: DownloadQueue,
         backoff: RetryBackoff,
         quotas: Quotas,
@@ -42,7 +42,7 @@ class Backlog:
     ) -> None:
         self._settings = settings
         self._demand = demand
-        self._supply = supply
+        self._availability = availability
         self.queue = queue
         self.backoff = backoff
         self.quotas = quotas
@@ -59,17 +59,17 @@ class Backlog:
     def enqueue(self, record: Record, now: float) -> None:
         """Queue a version for a slot, or park it if no source serves it."""
         self.quotas.dequeue(record.key)
-        holders = self._supply.candidates(record)
-        if not self._supply.is_served(record, holders, now):
+        holders = self._availability.candidates(record)
+        if not self._availability.is_served(record, holders, now):
             self.queue.leave(record.key)
             self.await_source(record, holders, now)
             return
         self.unserved.pop(record.key)
-        if self.deferrals.defers(record, holders, now) and self._supply.needs_peers(record):
+        if self.deferrals.defers(record, holders, now) and self._availability.needs_peers(record):
             self.queue.defer(record)
             return
         # A linked origin that has not confirmed its copy has probably deleted it: those go last.
-        likely = not holders or any(self._supply.is_likely(peer, record) for peer in holders)
+        likely = not holders or any(self._availability.is_likely(peer, record) for peer in holders)
         scarcity = min(_ENOUGH_HOLDERS, len(holders)) if likely else _ENOUGH_HOLDERS + 1
         self.queue.put(
             record, self._demand.rank(record), scarcity, self._demand.urgency(record, holders, now)
@@ -84,37 +84,37 @@ class Backlog:
         """Park a version until one of `holders` serves again, or any peer confirms a copy."""
         before = self.unserved.get(record.key)
         since = min(since, now if before is None else before.since)
-        names = [self._supply.name_of(peer) for peer in holders]
-        if record.origin not in map(self._supply.name_of, self._supply.holders(record)):
+        names = [self._availability.name_of(peer) for peer in holders]
+        if record.origin not in map(self._availability.name_of, self._availability.holders(record)):
             names.append(record.origin)  # Wait for the origin too, although it is not a known member yet.
-        self.unserved.put(record, since, names, self._supply.refusals(holders, record))
-        self._supply.report_unserved(record.key, now)
+        self.unserved.put(record, since, names, self._availability.refusals(holders, record))
+        self._availability.report_unserved(record.key, now)
         for peer in holders:
-            if self._supply.is_linked(peer) or self._supply.alive(peer):
+            if self._availability.is_linked(peer) or self._availability.alive(peer):
                 self.unserved.watch(peer, now + self._settings.look_interval)
 
     def resume(self, peer: PeerId, now: float) -> None:
         """Requeue the parked versions that this peer could serve."""
-        for record in self.unserved.waiting_for(self._supply.name_of(peer)):
+        for record in self.unserved.waiting_for(self._availability.name_of(peer)):
             self.enqueue(record, now)
 
     def check_sources(self, now: float) -> Out:
         """Dial the living peers that parked versions wait for; resume with those that serve again."""
         out: Out = []
         for peer in self.unserved.take_watched(now):
-            linked = self._supply.is_linked(peer)
-            if not self.unserved.awaits(self._supply.name_of(peer)) or not (
-                linked or self._supply.alive(peer)
+            linked = self._availability.is_linked(peer)
+            if not self.unserved.awaits(self._availability.name_of(peer)) or not (
+                linked or self._availability.alive(peer)
             ):
                 continue
             self.unserved.watch(peer, now + self._settings.look_interval)
             if not linked:
                 out.append(NeedLink(peer))
-            elif self._supply.may_serve(peer, now):
+            elif self._availability.may_serve(peer, now):
                 self.resume(peer, now)
         return out
 
     def member_up(self, peer: PeerId, now: float) -> None:
         """Handle a member joining or coming back."""
-        if self.unserved.awaits(self._supply.name_of(peer)):
+        if self.unserved.awaits(self._availability.name_of(peer)):
             self.unserved.watch(peer, now)

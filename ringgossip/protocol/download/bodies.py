@@ -13,15 +13,15 @@ from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
-from ringgossip.protocol.download.sources import Ask, ChunkSource
-from ringgossip.protocol.download.supply import Supply
+from ringgossip.protocol.download.sources import ChunkRequest, ChunkSource
+from ringgossip.protocol.download.supply import SourceAvailability
 
 
-def _expected_length(ask: Ask, index: int) -> int | None:
+def _expected_length(pending: ChunkRequest, index: int) -> int | None:
     """Return the length of a chunk that a request still awaits; None if it awaits no such chunk."""
-    if ask.pages or index in ask.begun:
+    if pending.pages or index in pending.begun:
         return None
-    return ask.waiting.get(index, ask.late.get(index))
+    return pending.waiting.get(index, pending.late.get(index))
 
 
 class Bodies:
@@ -31,13 +31,13 @@ class Bodies:
         self,
         *,
         slots: Slots,
-        supply: Supply,
+        availability: SourceAvailability,
         lifecycle: Lifecycle,
         phases: Phases,
         scheduler: RequestScheduler,
     ) -> None:
         self._slots = slots
-        self._supply = supply
+        self._availability = availability
         self._lifecycle = lifecycle
         self._phases = phases
         self._scheduler = scheduler
@@ -77,35 +77,35 @@ class Bodies:
     ) -> tuple[bool, Out]:
         """Return whether to accept one chunk of a body, and the effects of its arrival."""
         source = self._scheduler.sources.get(peer)
-        ask = source.asks.get(request) if source is not None else None
-        expected = None if ask is None else _expected_length(ask, index)
-        if source is None or ask is None or expected is None:
-            self._count_waste(source, ask, DiscardBody(peer, request, index, length), now)
+        pending = source.requests.get(request) if source is not None else None
+        expected = None if pending is None else _expected_length(pending, index)
+        if source is None or pending is None or expected is None:
+            self._count_waste(source, pending, DiscardBody(peer, request, index, length), now)
             return False, []
-        if length > expected or (length < expected and not ask.compressed):
+        if length > expected or (length < expected and not pending.compressed):
             # A wrong length counts the same as a wrong hash.
             self.chunk_bytes_wasted += length
-            return False, self.chunk_bad(peer, request, ask.root, index, "wrong length", now)
+            return False, self.chunk_bad(peer, request, pending.root, index, "wrong length", now)
 
-        source.progressed(ask, now)
+        source.progressed(pending, now)
         if (request, index) in source.cancelled:  # It was refunded, but has come all the same.
             del source.cancelled[request, index]
-            self._scheduler.charge(source, ask.root, expected, now)
-        self._scheduler.refund(source, ask.root, expected - length)
-        pull = self._slots.by_root.get(ask.root)
+            self._scheduler.charge(source, pending.root, expected, now)
+        self._scheduler.refund(source, pending.root, expected - length)
+        pull = self._slots.by_root.get(pending.root)
         if pull is None or not pull.verified or pull.manifest is None or index in pull.have:
-            source.answered(ask, index)
-            self._count_waste(source, ask, DiscardBody(peer, request, index, length), now)
+            source.answered(pending, index)
+            self._count_waste(source, pending, DiscardBody(peer, request, index, length), now)
             return False, []
-        return True, self._scheduler.begins(source, ask, index, pull, now)
+        return True, self._scheduler.begins(source, pending, index, pull, now)
 
     def _count_waste(
-        self, source: ChunkSource | None, ask: Ask | None, body: DiscardBody, now: float
+        self, source: ChunkSource | None, pending: ChunkRequest | None, body: DiscardBody, now: float
     ) -> None:
         """Account for a chunk that we have already, or no longer request."""
         length = body.length
         self.chunk_bytes_wasted += length
-        if ask is not None and (pull := self._slots.by_root.get(ask.root)) is not None:
+        if pending is not None and (pull := self._slots.by_root.get(pending.root)) is not None:
             pull.bytes_twice += length
         if source is not None and (body.request, body.index) in source.cancelled:
             root = source.cancelled.pop((body.request, body.index))
@@ -119,14 +119,14 @@ class Bodies:
         """Handle a verified and written chunk or run; `length` is its size on the wire."""
         pull = self._slots.by_root.get(root)
         source = self._scheduler.sources.get(peer)
-        ask = source.asks.get(request) if source is not None else None
-        out = self._scheduler.answered(source) if source is not None and ask is not None else []
+        pending = source.requests.get(request) if source is not None else None
+        out = self._scheduler.answered(source) if source is not None and pending is not None else []
         chunks = self.chunks_in(root, index, length)
         for chunk, chunk_length in chunks.items():
-            was_accepted = len(chunks) == 1 or (ask is not None and chunk in ask.begun)
+            was_accepted = len(chunks) == 1 or (pending is not None and chunk in pending.begun)
             # A duplicate inside a run was counted as waste when it arrived.
             if was_accepted or (pull is not None and pull.verified and chunk not in pull.have):
-                out += self._note_stored(source, ask, pull, chunk, chunk_length, now)
+                out += self._note_stored(source, pending, pull, chunk, chunk_length, now)
         if pull is not None and pull.complete:
             return out + self._phases.proceed(pull, now)
         return out + self._scheduler.refill(source, now)
@@ -134,7 +134,7 @@ class Bodies:
     def _note_stored(
         self,
         source: ChunkSource | None,
-        ask: Ask | None,
+        pending: ChunkRequest | None,
         pull: Pull | None,
         index: int,
         length: int,
@@ -145,9 +145,9 @@ class Bodies:
         self.chunk_bytes_not_received += whole - length
         begun: float | None = None
         late = True  # also if its request was dropped and the chunk was reassigned
-        if source is not None and ask is not None:
-            begun = ask.begun.get(index)
-            late = not source.answered(ask, index)
+        if source is not None and pending is not None:
+            begun = pending.begun.get(index)
+            late = not source.answered(pending, index)
             source.received(whole, now)
             if source.withheld and pull is not None:
                 source.withheld.pop(pull.record.kind, None)
@@ -177,7 +177,7 @@ class Bodies:
         pull = self._slots.by_root.get(root)
         if pull is not None:
             pull.remove_from_holder(peer, (index,))
-            out.append(Emit(BadChunk(self._supply.name_of(peer), pull.record.key.text, index)))
+            out.append(Emit(BadChunk(self._availability.name_of(peer), pull.record.key.text, index)))
         return out + self._scheduler.fill(now)
 
     def chunk_unstored(

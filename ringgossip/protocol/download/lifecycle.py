@@ -31,8 +31,8 @@ from ringgossip.protocol.download.pull import ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.supply import Supply
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.download.supply import SourceAvailability
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
@@ -52,7 +52,7 @@ class Lifecycle:
         rules: Rules,
         demand: LocalDemand,
         slots: Slots,
-        supply: Supply,
+        availability: SourceAvailability,
         backlog: Backlog,
         scheduler: RequestScheduler,
         search: HolderSearch,
@@ -64,7 +64,7 @@ class Lifecycle:
         self._rules = rules
         self._demand = demand
         self._slots = slots
-        self._supply = supply
+        self._availability = availability
         self._backlog = backlog
         self._scheduler = scheduler
         self._search = search
@@ -93,10 +93,10 @@ class Lifecycle:
     def _give_turn(self, entry: Entry, postponed: list[Entry], now: float) -> Out:
         """Start a version that was taken from the queue, or let it wait: for another one, in `postponed`."""
         record = entry[-1]
-        if not self._supply.is_served(record, holders := self._supply.candidates(record), now):
+        if not self._availability.is_served(record, holders := self._availability.candidates(record), now):
             self._backlog.await_source(record, holders, now)
             return []
-        if isinstance(full := self._backlog.quotas.verdict(record), No):
+        if isinstance(full := self._backlog.quotas.verdict(record), Refusal):
             is_first = self._backlog.quotas.enqueue(record, now)
             return _stalled(record, full.sentence) if is_first else []
         if self._awaits_earlier_save(record, now):
@@ -113,7 +113,7 @@ class Lifecycle:
         verdict = self._demand.may_receive(record)
         if verdict:
             out += self._start(record, entry[4], now)
-        elif isinstance(verdict, No):
+        elif isinstance(verdict, Refusal):
             # The policy refuses this version for now, and calls `want` again once it is allowed.
             out += _stalled(record, verdict.sentence)
         return out
@@ -142,7 +142,7 @@ class Lifecycle:
     def _start(self, record: Record, urgency: float, now: float) -> Out:
         lane = self._demand.lane(record)
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
-        pull.from_bucket = self._supply.from_bucket(record)
+        pull.from_bucket = self._availability.from_bucket(record)
         self._slots.add(pull)
         if self._inventory.holds_content(record):
             # Only the metadata is new, so no chunk is transferred or copied.
@@ -150,7 +150,8 @@ class Lifecycle:
             return [self._finalising(record)]
         if self._needs_proof(record):
             pull.vouches = lambda peer: (
-                self._supply.name_of(peer) == record.origin or self._supply.confirmed(peer, record)
+                self._availability.name_of(peer) == record.origin
+                or self._availability.confirmed(peer, record)
             )
         return [*self.delete_partials(self._backlog.quotas.charge_download(record)), Reserve(record)]
 
@@ -174,7 +175,9 @@ class Lifecycle:
         whose holders send nothing: they must not hold up another author's equal file.
         """
         is_idle = pull.phase in ASKING and not pull.copying and now >= pull.last_progress + STALLED
-        if is_idle and not set(self._supply.holders(record)) <= set(self._supply.holders(pull.record)):
+        if is_idle and not set(self._availability.holders(record)) <= set(
+            self._availability.holders(pull.record)
+        ):
             return True
         same = (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size)
         if same and pull.vouches is None:
@@ -252,13 +255,15 @@ class Lifecycle:
         if pull.phase not in ASKING or pull.asked or pull.pages_asked or pull.copying or pull.newer:
             return []
         record = pull.record
-        excluded = self._supply.exclusions(self._supply.holders(record), record)
+        excluded = self._availability.exclusions(self._availability.holders(record), record)
         if now < pull.last_progress + (timeout if self._backlog.queue or excluded else STALLED):
             return []
-        holders = [peer for peer in self._supply.holders(record) if self._supply.is_likely(peer, record)]
+        holders = [
+            peer for peer in self._availability.holders(record) if self._availability.is_likely(peer, record)
+        ]
         if self._is_worth_keeping(pull, holders, now):
             return []
-        out = self._supply.report_stall(pull) + self._stop(pull, True, now)
+        out = self._availability.report_stall(pull) + self._stop(pull, True, now)
         self._backlog.await_source(record, holders, now, since=pull.last_progress)
         return out + self.advance(now)
 
@@ -267,10 +272,10 @@ class Lifecycle:
         record = pull.record
         for peer, chunks in pull.holders.items():
             useful = chunks & pull.needed if pull.verified else pull.takes_pages_from(peer)
-            if useful and self._supply.may_serve(peer, now, record):
+            if useful and self._availability.may_serve(peer, now, record):
                 return True
         is_stalled = now >= pull.last_progress + STALLED
-        if not is_stalled and any(self._supply.may_serve(peer, now, record) for peer in holders):
+        if not is_stalled and any(self._availability.may_serve(peer, now, record) for peer in holders):
             return True  # A peer that is being dialled, or refers us to others, gets the whole timeout.
         if self._backlog.queue or self._backlog.backoff:
             return False  # Another download needs the slot or the space.

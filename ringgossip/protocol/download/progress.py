@@ -8,7 +8,7 @@ from ringgossip.kinds import files_text
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.slots import Slots
-from ringgossip.protocol.download.supply import NO_HOLDER, Supply
+from ringgossip.protocol.download.supply import NO_HOLDER, SourceAvailability
 
 _DISK = "this node's disk"
 
@@ -16,9 +16,9 @@ _DISK = "this node's disk"
 class Progress:
     """Read-only questions about active and waiting downloads."""
 
-    def __init__(self, *, slots: Slots, supply: Supply, backlog: Backlog) -> None:
+    def __init__(self, *, slots: Slots, availability: SourceAvailability, backlog: Backlog) -> None:
         self._slots = slots
-        self._supply = supply
+        self._availability = availability
         self._backlog = backlog
 
     def flowing(self) -> list[str]:
@@ -90,7 +90,7 @@ class Progress:
             again = f"it is tried again in {max(0.0, due - now):.0f} s"
             return f"It could not be stored here ({reason}); {again}."
         if (importer := self._backlog.deferrals.importer_of(key)) is not None:
-            return f"It comes from {self._supply.name_of(importer)}, which fetches it for this zone."
+            return f"It comes from {self._availability.name_of(importer)}, which fetches it for this zone."
         pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_reported]
         before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
         size = record.size + sum(ahead.size for ahead in before) - sum(pull.bytes_done() for pull in pulls)
@@ -107,7 +107,7 @@ class Progress:
         if pull.from_bucket:
             names = "the bucket"
         elif pull.holders:
-            names = names_text(sorted(map(self._supply.name_of, pull.holders)))
+            names = names_text(sorted(map(self._availability.name_of, pull.holders)))
         elif (cause := self.why_unserved(pull.record)) != NO_HOLDER:
             return f"{done}, but {cause}."
         else:
@@ -126,11 +126,11 @@ class Progress:
 
     def why_unserved(self, record: Record) -> str:
         """Describe why no peer offers a version."""
-        return self._supply.why_unserved(record)
+        return self._availability.why_unserved(record)
 
     def refusals(self, pull: Pull) -> str:
         """Describe which holders are refusing to serve, and their reasons."""
-        return self._supply.refusals(pull.holders, pull.record)
+        return self._availability.refusals(pull.holders, pull.record)
 
 
 def _time_left(size: int, rate: float) -> str:

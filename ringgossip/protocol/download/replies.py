@@ -10,7 +10,7 @@ from ringgossip.protocol.download.pull import ALL, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import ChunkSource, HolderSearch
-from ringgossip.protocol.download.supply import Supply
+from ringgossip.protocol.download.supply import SourceAvailability
 from ringgossip.wire.messages import EXCLUDED_FROM, Busy, Have, HaveMore, Message, NoChunks, Page
 
 _WITHHELD = 60.0  # seconds until a peer that excludes us from a kind is asked for it again
@@ -23,7 +23,7 @@ class Replies:
         self,
         *,
         slots: Slots,
-        supply: Supply,
+        availability: SourceAvailability,
         lifecycle: Lifecycle,
         phases: Phases,
         scheduler: RequestScheduler,
@@ -31,7 +31,7 @@ class Replies:
         rng: RandomSource,
     ) -> None:
         self._slots = slots
-        self._supply = supply
+        self._availability = availability
         self._lifecycle = lifecycle
         self._phases = phases
         self._scheduler = scheduler
@@ -98,14 +98,14 @@ class Replies:
         return self._scheduler.refill(source, now, alone=pull.verified and not pull.needed)
 
     def _heard_page(self, giver: ChunkSource, message: Page, now: float) -> Out:
-        ask = giver.asks.get(message.request)
+        pending = giver.requests.get(message.request)
         place = (message.level, message.index)
-        if ask is None or place not in ask.pages:
+        if pending is None or place not in pending.pages:
             return []
-        giver.progressed(ask, now)
-        giver.answered(ask, ask.pages.index(place))
+        giver.progressed(pending, now)
+        giver.answered(pending, pending.pages.index(place))
         out = self._scheduler.answered(giver)
-        pull = self._slots.by_root.get(ask.root)
+        pull = self._slots.by_root.get(pending.root)
         if pull is None or pull.builder is None:
             return out + self._scheduler.fill(now)
         if pull.pages_asked.get(place) == giver.peer:
@@ -116,7 +116,7 @@ class Replies:
             data = None if before is None else changed_page(before, message.data)
         if data is None or not pull.builder.add(message.level, message.index, data):
             # Until the top page verifies, the record may be at fault rather than the sender.
-            if pull.builder.begun or giver.peer in self._supply.holders(pull.record):
+            if pull.builder.begun or giver.peer in self._availability.holders(pull.record):
                 giver.lied(pull.root, now)
             pull.drop_holder(giver.peer)
             return out + self._scheduler.fill(now)
@@ -124,19 +124,19 @@ class Replies:
         return out + self._phases.manifest_progress(pull, now, searched=message.level == 0)
 
     def _heard_busy(self, giver: ChunkSource, message: Busy, now: float) -> Out:
-        ask = giver.asks.get(message.request)
-        if ask is None:
+        pending = giver.requests.get(message.request)
+        if pending is None:
             return self._scheduler.answered(giver) + self._scheduler.fill(now)
         pause = min(max(message.retry_after, 0.05), 60.0)
         until = now + pause * (1 + 0.5 * self._rng.random())
         giver.refuses(message.reason, now)
-        if message.reason and not ask.critical:
+        if message.reason and not pending.critical:
             giver.spent_until = until
         else:
             giver.busy_until = until
-        self._scheduler.refused(giver, ask)
+        self._scheduler.refused(giver, pending)
         out = self._scheduler.answered(giver) + self._scheduler.fill(now)
-        pull = self._slots.by_root.get(ask.root)
+        pull = self._slots.by_root.get(pending.root)
         return out + self._if_stalled(pull, now) if message.reason and pull is not None else out
 
     def _if_stalled(self, pull: Pull, now: float) -> Out:
@@ -145,21 +145,21 @@ class Replies:
             peer in self._scheduler.sources and self._scheduler.sources[peer].may_be_asked(now)
             for peer in pull.holders
         )
-        return [] if others or pull.asked else self._supply.report_stall(pull)
+        return [] if others or pull.asked else self._availability.report_stall(pull)
 
     def _heard_no(self, giver: ChunkSource, message: NoChunks, now: float) -> Out:
-        ask = giver.asks.get(message.request)
+        pending = giver.requests.get(message.request)
         pull = self._slots.by_root.get(message.root)
-        if ask is not None and ask.root == message.root:
-            if message.indices and not ask.pages:
-                lost = [index for index in message.indices if index in ask.waiting]
-                self._scheduler.refund(giver, ask.root, sum(ask.waiting[index] for index in lost))
+        if pending is not None and pending.root == message.root:
+            if message.indices and not pending.pages:
+                lost = [index for index in message.indices if index in pending.waiting]
+                self._scheduler.refund(giver, pending.root, sum(pending.waiting[index] for index in lost))
                 for index in message.indices:
-                    giver.answered(ask, index)
+                    giver.answered(pending, index)
                 if pull is not None:
                     pull.give_back(lost)
             else:
-                self._scheduler.give_back(giver, ask)
+                self._scheduler.give_back(giver, pending)
         if pull is None:
             return self._scheduler.fill(now)
         if message.reason == EXCLUDED_FROM + pull.record.kind:

@@ -30,7 +30,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Out, RandomSource, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
-from ringgossip.protocol.download.sources import Ask, ChunkSource
+from ringgossip.protocol.download.sources import ChunkRequest, ChunkSource
 from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
@@ -128,8 +128,8 @@ class RequestScheduler:
         if source.strikes:
             # Strikes survive a reconnect.
             put_newest(self._strikes, peer, source.strikes, _MAX_STRIKE_ENTRIES)
-        for ask in list(source.asks.values()):
-            self.give_back(source, ask)
+        for pending in list(source.requests.values()):
+            self.give_back(source, pending)
         return source
 
     def limit(self, key: ArtifactKey, bucket: TokenBucket | None) -> None:
@@ -156,48 +156,48 @@ class RequestScheduler:
         """Cancel all outstanding chunk requests for this root."""
         out: Out = []
         for source in self.engaged.values():
-            for ask in list(source.asks.values()):
-                if ask.root == root and ask.waiting and not ask.pages:
-                    out.append(Send(source.peer, CancelChunks(ask.request, tuple(ask.waiting)), LINK))
+            for pending in list(source.requests.values()):
+                if pending.root == root and pending.waiting and not pending.pages:
+                    out.append(Send(source.peer, CancelChunks(pending.request, tuple(pending.waiting)), LINK))
         return out
 
     def forget(self, root: bytes) -> None:
         """Drop all request state for a root whose download has ended."""
         for source in self.engaged.values():
-            for ask in [ask for ask in source.asks.values() if ask.root == root]:
-                source.forget(ask)
+            for pending in [pending for pending in source.requests.values() if pending.root == root]:
+                source.forget(pending)
         self.engaged = {peer: source for peer, source in self.engaged.items() if not source.is_idle()}
 
     # --- requesting -------------------------------------------------------------------------------
 
-    def give_back(self, source: ChunkSource, ask: Ask) -> None:
+    def give_back(self, source: ChunkSource, pending: ChunkRequest) -> None:
         """Abandon a request, so that its chunks can be requested from other sources."""
-        self.refund(source, ask.root, sum(ask.waiting.values()))
-        items = source.forget(ask)
-        pull = self._pulls.get(ask.root)
+        self.refund(source, pending.root, sum(pending.waiting.values()))
+        items = source.forget(pending)
+        pull = self._pulls.get(pending.root)
         if pull is None:
             return
-        if ask.pages:
-            for place in ask.pages:
+        if pending.pages:
+            for place in pending.pages:
                 if pull.pages_asked.get(place) == source.peer:
                     del pull.pages_asked[place]
         else:
             pull.give_back(items)
 
-    def refused(self, source: ChunkSource, ask: Ask) -> None:
+    def refused(self, source: ChunkSource, pending: ChunkRequest) -> None:
         """Handle a `Busy` reply: the request's chunks can be requested from other sources.
 
         The source's byte budget can run out in the middle of a request, and the refusal overtakes the chunks
         granted until then. Those have been charged to its budget, so we still accept them.
         """
-        pull = self._pulls.get(ask.root)
-        if pull is None or ask.pages or not source.busy_because or ask.asked_at > source.busy_since:
-            return self.give_back(source, ask)
-        items = list(ask.waiting)
-        self.refund(source, ask.root, sum(ask.waiting.values()))
+        pull = self._pulls.get(pending.root)
+        if pull is None or pending.pages or not source.busy_because or pending.asked_at > source.busy_since:
+            return self.give_back(source, pending)
+        items = list(pending.waiting)
+        self.refund(source, pending.root, sum(pending.waiting.values()))
         for index in items:
-            source.cancel(ask, index)
-        source.release(ask, items)
+            source.cancel(pending, index)
+        source.release(pending, items)
         return pull.give_back(items)
 
     def refund(self, source: ChunkSource, root: bytes, unused: int) -> None:
@@ -376,7 +376,7 @@ class RequestScheduler:
             if indices:
                 if pull.count == 1 == len(pull.holders):
                     pulls.remove(pull)
-                return self._send_ask(source, pull, indices, now)
+                return self._send_request(source, pull, indices, now)
         return []
 
     def _choose(
@@ -464,9 +464,9 @@ class RequestScheduler:
         if len(self._pulls) == 1:
             return source.outstanding
         return sum(
-            sum(ask.waiting.values())
-            for ask in source.asks.values()
-            if (other := self._pulls.get(ask.root)) is None or other.rank <= pull.rank
+            sum(pending.waiting.values())
+            for pending in source.requests.values()
+            if (other := self._pulls.get(pending.root)) is None or other.rank <= pull.rank
         )
 
     def _is_crowded_out(self, source: ChunkSource, pull: Pull) -> bool:
@@ -474,7 +474,7 @@ class RequestScheduler:
         if pull.lane is not Lane.BULK:
             return False
         as_small = self._demand.rank(pull.record, Lane.SMALL)
-        others = filter(None, (self._pulls.get(ask.root) for ask in source.asks.values()))
+        others = filter(None, (self._pulls.get(pending.root) for pending in source.requests.values()))
         return all(other.lane is Lane.UPDATE or other.rank == as_small for other in others)
 
     def _limit(self, pull: Pull, window: int, now: float) -> int:
@@ -563,15 +563,17 @@ class RequestScheduler:
         """
         return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.extra_timeout
 
-    def _send_ask(self, source: ChunkSource, pull: Pull, indices: list[int], now: float) -> Out:
+    def _send_request(self, source: ChunkSource, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1
         waiting = {index: pull.length(index) for index in indices}
         priority = self._demand.priority_of(pull.record)
         critical, compressed = priority == "critical", self._rules.compresses(source.peer)
-        ask = Ask(self._request, pull.root, waiting, now, critical=critical, compressed=compressed)
+        pending = ChunkRequest(
+            self._request, pull.root, waiting, now, critical=critical, compressed=compressed
+        )
         if not source.outstanding and pull.root in self._working:
             self._working[pull.root] += 1
-        source.asked(ask, now)
+        source.asked(pending, now)
         self._note_asked(source, now)
         amount = sum(waiting.values())
         self._owed += amount
@@ -611,7 +613,9 @@ class RequestScheduler:
         if not pages:
             return []
         self._request = self._request % (2**32 - 1) + 1
-        source.asked(Ask(self._request, pull.root, dict.fromkeys(range(len(pages)), 0), now, pages), now)
+        source.asked(
+            ChunkRequest(self._request, pull.root, dict.fromkeys(range(len(pages)), 0), now, pages), now
+        )
         self._note_asked(source, now)
         for place in pages:
             pull.pages_asked[place] = source.peer
@@ -634,40 +638,45 @@ class RequestScheduler:
         """Cancel all remaining requests for a chunk that is now stored."""
         out: Out = []
         for source in self.engaged.values():
-            for ask in list(source.asks.values()):
-                if ask.root != root or ask.pages:
+            for pending in list(source.requests.values()):
+                if pending.root != root or pending.pages:
                     continue
-                if source.answered(ask, index):
-                    out.append(Send(source.peer, CancelChunks(ask.request, (index,)), LINK))
+                if source.answered(pending, index):
+                    out.append(Send(source.peer, CancelChunks(pending.request, (index,)), LINK))
         return out
 
-    def begins(self, source: ChunkSource, ask: Ask, index: int, pull: Pull, now: float) -> Out:
+    def begins(self, source: ChunkSource, pending: ChunkRequest, index: int, pull: Pull, now: float) -> Out:
         """Handle a chunk's first byte: cancel the other requests for it that have not begun."""
-        ask.begun[index] = now
-        pull.waited(now - ask.asked_at)
-        if index in ask.late:
-            source.claim(ask, index)
+        pending.begun[index] = now
+        pull.waited(now - pending.asked_at)
+        if index in pending.late:
+            source.claim(pending, index)
             pull.take([index])
         out: Out = []
         if pull.asked.get(index, 0) < 2:
             return out
         for other in self.engaged.values():
-            for theirs in list(other.asks.values()):
-                if theirs is ask or theirs.root != ask.root or theirs.pages or index in theirs.begun:
+            for theirs in list(other.requests.values()):
+                if theirs is pending or theirs.root != pending.root or theirs.pages or index in theirs.begun:
                     continue
                 length = theirs.waiting.get(index)
                 if length is not None and other.answered(theirs, index):
                     pull.give_back([index])
-                    self.refund(other, ask.root, length)
+                    self.refund(other, pending.root, length)
                     other.cancel(theirs, index)
                     out.append(Send(other.peer, CancelChunks(theirs.request, (index,)), LINK))
         return out
 
     def failed(self, peer: PeerId, request: int, root: bytes, index: int) -> None:
         source = self.sources.get(peer)
-        ask = source.asks.get(request) if source is not None else None
+        pending = source.requests.get(request) if source is not None else None
         pull = self._pulls.get(root)
-        if source is not None and ask is not None and source.answered(ask, index) and pull is not None:
+        if (
+            source is not None
+            and pending is not None
+            and source.answered(pending, index)
+            and pull is not None
+        ):
             pull.give_back([index])
 
     def silent(self, source: ChunkSource, now: float) -> Out:
@@ -683,28 +692,28 @@ class RequestScheduler:
             # Only total silence is a route failure. A peer that sends anything is merely slow.
             reason = f"nothing came on its link for {self._settings.silence:g} s"
             out.append(RouteFailed(source.peer, BY_ASKING, reason))
-        for ask in list(source.asks.values()):
-            pull = self._pulls.get(ask.root)
+        for pending in list(source.requests.values()):
+            pull = self._pulls.get(pending.root)
             if pull is None:
-                source.forget(ask)
+                source.forget(pending)
                 continue
             others = [holding for peer, holding in pull.holders.items() if peer != source.peer]
-            if ask.pages:
+            if pending.pages:
                 if others:
-                    self.give_back(source, ask)
+                    self.give_back(source, pending)
                 continue
             timeout = self._late_after(pull, self._settings.silence)
             movable = [
                 index
-                for index in ask.waiting
-                if now >= ask.begun.get(index, -NEVER) + timeout
+                for index in pending.waiting
+                if now >= pending.begun.get(index, -NEVER) + timeout
                 and any(kept == ALL or kept >> index & 1 for kept in others)
             ]
             if movable:
-                source.release(ask, movable)
+                source.release(pending, movable)
                 pull.give_back(movable)
                 # Cancel the reassigned chunks, so that the source does not send them if it recovers.
-                out.append(Send(source.peer, CancelChunks(ask.request, tuple(movable)), LINK))
+                out.append(Send(source.peer, CancelChunks(pending.request, tuple(movable)), LINK))
         return out
 
 
@@ -758,13 +767,13 @@ def find_late_chunks(
     """
     begun, queued = dict[int, float](), dict[int, float]()
     for source in sources:
-        for ask in source.asks.values():
-            if ask.root == pull.root and not ask.pages:
-                for index in ask.waiting:
-                    if index in ask.begun:
-                        begun[index] = ask.begun[index]
+        for pending in source.requests.values():
+            if pending.root == pull.root and not pending.pages:
+                for index in pending.waiting:
+                    if index in pending.begun:
+                        begun[index] = pending.begun[index]
                     else:
-                        queued[index] = ask.asked_at
+                        queued[index] = pending.asked_at
     asked, due = pull.asked, NEVER
     overdue, slow = dict[int, None](), dict[int, float]()
     for index, asked_at in queued.items():

@@ -40,7 +40,7 @@ FORGIVEN_AFTER = 256  # good chunks that cancel one strike, since a disk can fai
 
 
 @dataclass(slots=True, eq=False)
-class Ask:
+class ChunkRequest:
     """One request: chunks of one root (or pages of its manifest) still expected from one peer."""
 
     request: int
@@ -61,7 +61,7 @@ class ChunkSource:
 
     peer: PeerId
     strikes: int = 0  # wrong chunks and manifest pages that the peer sent, including on earlier links
-    asks: dict[int, Ask] = field(default_factory=dict)
+    requests: dict[int, ChunkRequest] = field(default_factory=dict)
     outstanding: int = 0  # bytes requested and not yet stored, excluding late ones
     chunks: int = 0  # number of chunks and manifest pages that are outstanding
     meter: RateMeter = field(default_factory=lambda: RateMeter(RATE_SAMPLE, -NEVER))
@@ -103,19 +103,19 @@ class ChunkSource:
             least += int(_ASSUMED_RATE * self.rtt) // chunk_size * chunk_size
         return max(least, min(largest, int(rate * seconds)) + int(rate * _WINDOW_ROUNDS * self.rtt))
 
-    def asked(self, ask: Ask, now: float) -> None:
+    def asked(self, pending: ChunkRequest, now: float) -> None:
         """Note a request that was sent."""
         if not self.chunks:
             self.last_progress = self._busy_from = now
             self.meter.restart(now)
-        self.asks[ask.request] = ask
-        self.outstanding += sum(ask.waiting.values())
-        self.chunks += len(ask.waiting)
+        self.requests[pending.request] = pending
+        self.outstanding += sum(pending.waiting.values())
+        self.chunks += len(pending.waiting)
 
-    def progressed(self, ask: Ask, now: float) -> None:
-        """Record that a response to `ask` has begun to arrive."""
+    def progressed(self, pending: ChunkRequest, now: float) -> None:
+        """Record that a response to `pending` has begun to arrive."""
         self.last_progress = self.heard_at = now
-        if ask.asked_at > self.busy_since:  # Older requests may have been granted before the refusal.
+        if pending.asked_at > self.busy_since:  # Older requests may have been granted before the refusal.
             self.busy_because = ""
 
     def withholds(self, kind: str, now: float) -> bool:
@@ -154,54 +154,54 @@ class ChunkSource:
         """Return whether to ignore the peer's claim to a complete copy of this content."""
         return now < self.doubted_until and self.doubted_root in (root, None)
 
-    def answered(self, ask: Ask, item: int) -> bool:
+    def answered(self, pending: ChunkRequest, item: int) -> bool:
         """Remove one item from a request; return whether it was outstanding (not late or unknown)."""
-        length = ask.waiting.pop(item, None)
-        ask.begun.pop(item, None)
+        length = pending.waiting.pop(item, None)
+        pending.begun.pop(item, None)
         if length is None:
-            ask.late.pop(item, None)
+            pending.late.pop(item, None)
         else:
             self.outstanding -= length
             self.chunks -= 1
-        if not ask.waiting and not ask.late:
-            self.asks.pop(ask.request, None)
+        if not pending.waiting and not pending.late:
+            self.requests.pop(pending.request, None)
         return length is not None
 
-    def release(self, ask: Ask, items: Iterable[int]) -> None:
+    def release(self, pending: ChunkRequest, items: Iterable[int]) -> None:
         """Stop counting some items of a request as outstanding, but accept late responses."""
         for item in items:
-            length = ask.waiting.pop(item)
-            ask.late[item] = length
+            length = pending.waiting.pop(item)
+            pending.late[item] = length
             self.outstanding -= length
             self.chunks -= 1
 
-    def claim(self, ask: Ask, item: int) -> None:
+    def claim(self, pending: ChunkRequest, item: int) -> None:
         """Count a late item as outstanding again, because this source has begun to send it."""
-        length = ask.late.pop(item)
-        ask.waiting[item] = length
+        length = pending.late.pop(item)
+        pending.waiting[item] = length
         self.outstanding += length
         self.chunks += 1
 
-    def forget(self, ask: Ask) -> list[int]:
+    def forget(self, pending: ChunkRequest) -> list[int]:
         """Drop a request that will not be answered; return its outstanding items."""
-        items = list(ask.waiting)
-        self.outstanding -= sum(ask.waiting.values())
+        items = list(pending.waiting)
+        self.outstanding -= sum(pending.waiting.values())
         self.chunks -= len(items)
-        self.asks.pop(ask.request, None)
+        self.requests.pop(pending.request, None)
         return items
 
-    def cancel(self, ask: Ask, item: int) -> None:
+    def cancel(self, pending: ChunkRequest, item: int) -> None:
         """Remember a refunded chunk that may already be in flight."""
-        put_newest(self.cancelled, (ask.request, item), ask.root, _MAX_CANCELLED)
+        put_newest(self.cancelled, (pending.request, item), pending.root, _MAX_CANCELLED)
 
     def root_of(self, request: int, index: int) -> bytes:
         """Return the content of a requested or cancelled chunk; empty if we know of no such request."""
-        ask = self.asks.get(request)
-        return self.cancelled.get((request, index), b"") if ask is None else ask.root
+        pending = self.requests.get(request)
+        return self.cancelled.get((request, index), b"") if pending is None else pending.root
 
     def is_idle(self) -> bool:
         """Return whether this source has no open request and no busy pause."""
-        return not self.asks and self.busy_until == self.spent_until == -NEVER
+        return not self.requests and self.busy_until == self.spent_until == -NEVER
 
     def stalled_at(self, timeout: float) -> float:
         """Return when this source counts as silent; `NEVER` while nothing is expected from it."""

@@ -30,7 +30,7 @@ class BucketSource(Protocol):
         """Decide soon whether to fetch this artifact."""
 
 
-class Supply:
+class SourceAvailability:
     """Answers questions about the sources of a version. It has no state of its own.
 
     `sources` are the linked peers. `Transfer` describes the callbacks.

@@ -29,7 +29,7 @@ from ringgossip.protocol.download.replies import Replies
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.supply import BucketSource, Supply
+from ringgossip.protocol.download.supply import BucketSource, SourceAvailability
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import TokenBucket
@@ -117,7 +117,7 @@ class Transfer:
             is_inside=rules.is_in_our_zone,
             lag=lag,
         )
-        self._supply = supply = Supply(
+        self._availability = availability = SourceAvailability(
             inventory=inventory,
             demand=demand,
             breakers=breakers,
@@ -141,7 +141,7 @@ class Transfer:
         self.backlog = backlog = Backlog(
             settings=settings,
             demand=demand,
-            supply=supply,
+            availability=availability,
             queue=queue,
             backoff=backoff,
             quotas=self.quotas,
@@ -154,7 +154,7 @@ class Transfer:
             rules=rules,
             demand=demand,
             slots=slots,
-            supply=supply,
+            availability=availability,
             backlog=backlog,
             scheduler=scheduler,
             search=search,
@@ -172,7 +172,7 @@ class Transfer:
         )
         self.replies = Replies(
             slots=slots,
-            supply=supply,
+            availability=availability,
             lifecycle=lifecycle,
             phases=phases,
             scheduler=scheduler,
@@ -180,9 +180,9 @@ class Transfer:
             rng=rng,
         )
         self.bodies = Bodies(
-            slots=slots, supply=supply, lifecycle=lifecycle, phases=phases, scheduler=scheduler
+            slots=slots, availability=availability, lifecycle=lifecycle, phases=phases, scheduler=scheduler
         )
-        self.progress = Progress(slots=slots, supply=supply, backlog=backlog)
+        self.progress = Progress(slots=slots, availability=availability, backlog=backlog)
 
     # --- what we want -------------------------------------------------------------------------------
 
@@ -307,7 +307,7 @@ class Transfer:
         self.scheduler.link_opened(peer, now)
         out: Out = []
         for pull in self._slots.by_root.values():
-            holds = peer in self._supply.holders(pull.record)
+            holds = peer in self._availability.holders(pull.record)
             if pull.contacted is not None and (holds or len(pull.contacted) <= pull.reach):
                 pull.contacted[peer] = None
                 out.append(Send(peer, Interest(pull.root, True), LINK))
@@ -345,10 +345,10 @@ class Transfer:
         """Handle a peer's confirmation of a copy: requeue the artifact if it is parked or queued."""
         parked = self.unserved.get(key)
         record = self.backlog.queue.get(key) if parked is None else parked.record
-        if record is None or not self._supply.confirmed(peer, record):
+        if record is None or not self._availability.confirmed(peer, record):
             return []
         is_awaited = self.backlog.queue.is_deferred(key) and self._rules.is_in_our_zone(peer)
-        if parked is None and not is_awaited and self._supply.name_of(peer) != record.origin:
+        if parked is None and not is_awaited and self._availability.name_of(peer) != record.origin:
             return []  # only the origin's confirmation changes its position in the queue
         self.backlog.enqueue(record, now)
         return self._lifecycle.advance(now) if self._slots.has_room(record.kind) else []
@@ -381,7 +381,7 @@ class Transfer:
             out += self._search.add_holders(pull, now)
             is_idle = pull.phase in ASKING and now > pull.last_progress + STALLED
             if is_idle and not self.scheduler.awaits_turn(pull, now):
-                out += self._supply.report_stall(pull)
+                out += self._availability.report_stall(pull)
         self._slots.count_stalled()
         return out + self._lifecycle.advance(now)
 
@@ -449,7 +449,7 @@ class Transfer:
             or (
                 pull.verified
                 and any(
-                    self._supply.alive(peer) and has & ~pull.have.as_int()
+                    self._availability.alive(peer) and has & ~pull.have.as_int()
                     for peer, has in pull.holders.items()
                 )
             )

@@ -20,7 +20,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Pull, Stripes
-from ringgossip.protocol.download.sources import Ask, ChunkSource
+from ringgossip.protocol.download.sources import ChunkRequest, ChunkSource
 from ringgossip.protocol.links.connections import nearest
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.rules import Rules
@@ -217,14 +217,18 @@ class Zones:
         if stripes.tries >= TRIES or is_stalled:
             stripes.tries, stripes.open_until = 0, now + self._settings.slow
 
-    def _open_asks(self, pull: Pull, peer: PeerId) -> list[Ask]:
-        return [ask for ask in self._sources[peer].asks.values() if ask.root == pull.root and ask.waiting]
+    def _open_requests(self, pull: Pull, peer: PeerId) -> list[ChunkRequest]:
+        return [
+            pending
+            for pending in self._sources[peer].requests.values()
+            if pending.root == pull.root and pending.waiting
+        ]
 
     def _idle_outside(self, pull: Pull) -> int:
         """Return the chunks that other zones offer; none while we are still importing from there."""
         offered = 0
         for peer in filter(self._rules.is_in_other_zone, pull.holders):
-            if self._open_asks(pull, peer):
+            if self._open_requests(pull, peer):
                 return 0
             offered |= ALL if peer in pull.referrals else pull.holders[peer]
         return offered
@@ -233,8 +237,8 @@ class Zones:
         """Return the neighbours that have yet to answer a request from before this time."""
         overdue = []
         for peer in filter(self._rules.is_in_our_zone, pull.holders):
-            asks = self._open_asks(pull, peer)
-            if asks and asks[0].asked_at < asked_before:
+            requests = self._open_requests(pull, peer)
+            if requests and requests[0].asked_at < asked_before:
                 overdue.append(self._sources[peer])
         return overdue
 

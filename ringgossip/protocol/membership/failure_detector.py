@@ -21,7 +21,7 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, LinkId, NeedLink, Out, RandomSource, Send
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.gossip import Broadcaster
-from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
+from ringgossip.protocol.membership.member_table import MemberEntry, MemberTable, draw_below
 from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -167,7 +167,7 @@ class Prober:
             at = max(now, self._started + _URGENT_GAP)
             self.due = self._period_ends = min(self._period_ends, at)
 
-    def silent(self, now: float) -> Standing | None:
+    def silent(self, now: float) -> MemberEntry | None:
         """If the period has ended and its probe got no ack, return the member to suspect."""
         probe = self._probe
         if probe is None or now < self._period_ends:
@@ -199,11 +199,11 @@ class Prober:
         if key is None:
             self.due = self._period_ends
             return []
-        standing = self._member_table.by_key[key]
+        entry = self._member_table.by_key[key]
         number = self.next_number()
         self.due = now + settings.probe_timeout * slower
-        probe = self._probe = _Probe(key, standing.meta.boot, number, self.due)
-        sends: Out = [*self._routes.probe(standing, self._broadcaster.ping(number, standing))]
+        probe = self._probe = _Probe(key, entry.meta.boot, number, self.due)
+        sends: Out = [*self._routes.probe(entry, self._broadcaster.ping(number, entry))]
         if not sends or self._routes.is_indirect(key):
             # No direct route: probe indirectly now, and again at the timeout, when half a period remains.
             probe.direct = False
@@ -221,16 +221,16 @@ class Prober:
     def _ask_others(self, probe: _Probe, now: float) -> Out:
         """Retry a probe over the link, at the target's other addresses, and through helpers."""
         probe.timeout_at = NEVER
-        standing = self._member_table.by_key.get(probe.key)
-        if standing is None:
+        entry = self._member_table.by_key.get(probe.key)
+        if entry is None:
             return []
-        ping = self._broadcaster.ping(probe.number, standing)
+        ping = self._broadcaster.ping(probe.number, entry)
         out: Out = []
         if probe.key in self._routes.linked:
-            out.append(Send(standing.meta.peer, ping, LINK))
+            out.append(Send(entry.meta.peer, ping, LINK))
         else:
-            out.append(NeedLink(standing.meta.peer))
-        out += [Send(address, ping, DATAGRAM) for address in self._routes.datagram_addresses(standing)[1:3]]
+            out.append(NeedLink(entry.meta.peer))
+        out += [Send(address, ping, DATAGRAM) for address in self._routes.datagram_addresses(entry)[1:3]]
         request = PingRequest(probe.number, probe.key)
         for index, key in enumerate(self._helpers(probe.key)):
             # Use the link for the first helper: a member behind NAT receives our datagrams only if it
@@ -260,21 +260,21 @@ class Prober:
     def link_opened(self, key: bytes) -> Out:
         """Ping over a newly opened link if this member's direct probe has timed out."""
         probe = self._probe
-        standing = self._member_table.by_key.get(key)
-        if probe is None or probe.key != key or probe.timeout_at < NEVER or standing is None:
+        entry = self._member_table.by_key.get(key)
+        if probe is None or probe.key != key or probe.timeout_at < NEVER or entry is None:
             return []
-        return [Send(standing.meta.peer, self._broadcaster.ping(probe.number, standing), LINK)]
+        return [Send(entry.meta.peer, self._broadcaster.ping(probe.number, entry), LINK)]
 
-    def _give_up(self, probe: _Probe) -> Standing | None:
-        standing = self._member_table.by_key.get(probe.key)
-        if standing is not None and standing.meta.boot != probe.boot:
+    def _give_up(self, probe: _Probe) -> MemberEntry | None:
+        entry = self._member_table.by_key.get(probe.key)
+        if entry is not None and entry.meta.boot != probe.boot:
             return None  # The target restarted, so the process that we pinged could not answer.
         if probe.direct:
             self._health.note(max(0, probe.asked - probe.nacks) if probe.asked else 1)
-        if standing is None or not self._member_table.is_target(probe.key):
+        if entry is None or not self._member_table.is_target(probe.key):
             return None
-        self._routes.missed(standing)
-        return standing
+        self._routes.missed(entry)
+        return entry
 
     def acked(self, number: int, sender: PeerId) -> bool:
         """Handle an ack; return whether it completes the probe in flight."""
@@ -307,17 +307,17 @@ class Prober:
 
     def help(self, request: PingRequest, requester: PeerId, source: Address | LinkId, now: float) -> Out:
         """Ping a member on behalf of `requester`."""
-        standing = self._member_table.by_key.get(request.target)
+        entry = self._member_table.by_key.get(request.target)
         muted = request.target in self._member_table.muted
-        if standing is None or muted or len(self._relays) >= _MAX_RELAYS:
+        if entry is None or muted or len(self._relays) >= _MAX_RELAYS:
             return [answer(requester, source, Nack(request.number))]
         number = self.next_number()
         self._relays[number] = (requester, source, request.number, request.target)
         self._deadlines.set(("nack", number), now + self._settings.probe_timeout * self._settings.nack_after)
-        ping = self._broadcaster.ping(number, standing)
-        out: Out = [*self._routes.send(standing, ping)]
+        ping = self._broadcaster.ping(number, entry)
+        out: Out = [*self._routes.send(entry, ping)]
         if request.target in self._routes.linked:
-            out.append(Send(standing.meta.peer, ping, LINK))
+            out.append(Send(entry.meta.peer, ping, LINK))
         return out
 
     def relay_ack(self, number: int, key: bytes, pulse: bytes) -> Out:

@@ -19,8 +19,8 @@ from ringgossip.protocol.membership.member_table import (
     DEAD,
     SUSPECT,
     UPDATE_BYTES,
+    MemberEntry,
     MemberTable,
-    Standing,
 )
 from ringgossip.protocol.membership.node_metadata import NodeMetadata
 from ringgossip.protocol.membership.routes import Routes
@@ -112,7 +112,7 @@ class Broadcaster:
         self,
         *,
         member_table: MemberTable,
-        me: Standing,
+        me: MemberEntry,
         factor: int,
         buddy: bool = True,
         heard_too: int = 0,
@@ -153,9 +153,9 @@ class Broadcaster:
 
     # --- broadcasts -------------------------------------------------------------------------------
 
-    def broadcast(self, standing: Standing, accuser: bytes) -> None:
+    def broadcast(self, entry: MemberEntry, accuser: bytes) -> None:
         """Queue a broadcast of a member's current state."""
-        self._updates.put(standing.meta.key, UPDATE_BYTES, standing.pack(accuser))
+        self._updates.put(entry.meta.key, UPDATE_BYTES, entry.pack(accuser))
 
     def introduce(self, meta: NodeMetadata, certificate: bytes) -> None:
         """Queue a broadcast of a member's metadata. Pass `certificate` if the member is new."""
@@ -202,11 +202,11 @@ class Broadcaster:
 
     # --- messages -----------------------------------------------------------------------
 
-    def accuse(self, standing: Standing) -> bytes:
+    def accuse(self, entry: MemberEntry) -> bytes:
         """Return the update that notifies a member of its state in our view, so that it can refute."""
-        return standing.pack(self.tag)
+        return entry.pack(self.tag)
 
-    def updates(self, to: Standing | None) -> bytes:
+    def updates(self, to: MemberEntry | None) -> bytes:
         """Return packed updates for `to`, starting with any accusation against it."""
         if (to is None or to.state == ALIVE) and not self._updates.waiting:
             return b""  # Fast path: most probes carry nothing.
@@ -218,11 +218,11 @@ class Broadcaster:
     def _take_updates(self, room: int) -> bytes:
         return b"".join(self._updates.take(room, self._limit)) if self._updates.waiting else b""
 
-    def ping(self, number: int, to: Standing) -> Ping:
+    def ping(self, number: int, to: MemberEntry) -> Ping:
         """Return a ping for `to`, with piggybacked updates."""
         return Ping(number, to.meta.key, self.pulse, self.updates(to))
 
-    def ack(self, number: int, to: Standing | None) -> Ack:
+    def ack(self, number: int, to: MemberEntry | None) -> Ack:
         """Return the ack for ping `number`, with piggybacked updates."""
         return Ack(number, self.pulse, self.updates(to))
 
@@ -288,10 +288,10 @@ class Gossiper:
             others = [name for name, key in known.items() if member_table.by_key[key].state < DEAD]
             chosen = [known[name] for name in self._choose(others, settings.fanout)]
         for key in chosen:
-            standing = self._member_table.by_key[key]
+            entry = self._member_table.by_key[key]
             message = self._broadcaster.gossip()
             if message is not None:
-                out += self._routes.send(standing, message)
+                out += self._routes.send(entry, message)
         if not self._broadcaster.has_news:
             self.due = NEVER
         elif not settings.forward:

@@ -24,13 +24,13 @@ from ringgossip.protocol.membership.member_table import (
     LEFT,
     MAX_INCARNATION,
     NOBODY,
+    MemberEntry,
     MemberTable,
-    Standing,
-    standing_of,
+    entry_of,
 )
 from ringgossip.protocol.membership.node_metadata import (
     MAX_BOOT,
-    MemberFacts,
+    MemberMetadata,
     NodeMetadata,
     fault_of,
     make_meta,
@@ -70,7 +70,7 @@ class LocalNode:
         self.dirty = False  # set when this node's state changes or a broadcast is queued
 
     @property
-    def standing(self) -> Standing:
+    def entry(self) -> MemberEntry:
         """This node's metadata, incarnation and state."""
         return self._broadcaster.me
 
@@ -83,31 +83,31 @@ class LocalNode:
         """Note when this run began."""
         self._established_at = now + _ESTABLISHED_SECONDS
 
-    def _become(self, standing: Standing, now: float) -> None:
-        self._member_table.put(standing, now)
-        self._broadcaster.me = standing
+    def _become(self, entry: MemberEntry, now: float) -> None:
+        self._member_table.put(entry, now)
+        self._broadcaster.me = entry
         self._broadcaster.changed()
         self.dirty = True
 
-    def change_facts(self, facts: MemberFacts, now: float) -> None:
+    def change_metadata(self, facts: MemberMetadata, now: float) -> None:
         """Sign and broadcast new metadata; raise `UsageError` if it is invalid or too large."""
         if facts != self.meta.facts:
-            self._new_meta(facts, self.meta.boot, self.standing.incarnation, now)
+            self._new_meta(facts, self.meta.boot, self.entry.incarnation, now)
 
-    def _new_meta(self, facts: MemberFacts, boot: int, incarnation: int, now: float) -> None:
+    def _new_meta(self, facts: MemberMetadata, boot: int, incarnation: int, now: float) -> None:
         old = self.meta
         meta = make_meta(self._signer, self._cluster, facts, boot, old.nonce, old.version + 1)
-        self._become(standing_of(meta, incarnation, ALIVE), now)
+        self._become(entry_of(meta, incarnation, ALIVE), now)
         self._broadcaster.introduce(meta, b"")
 
     def leave(self, now: float) -> None:
         """Mark this node as left and queue the broadcast."""
-        self._become(standing_of(self.meta, self.standing.incarnation, LEFT), now)
-        self._broadcaster.broadcast(self.standing, NOBODY)
+        self._become(entry_of(self.meta, self.entry.incarnation, LEFT), now)
+        self._broadcaster.broadcast(self.entry, NOBODY)
 
     def hear(self, boot: int, incarnation: int, state: int, now: float) -> bool:
         """Refute an update that overrides our own state; return whether it was refuted."""
-        me = self.standing
+        me = self.entry
         if not me.is_overridden_by(boot, incarnation, state) or boot != me.meta.boot or me.state == LEFT:
             return False
         if incarnation >= MAX_INCARNATION:
@@ -115,8 +115,8 @@ class LocalNode:
                 return False
             self._new_meta(me.meta.facts, boot + 1, 0, now)
         else:
-            self._become(standing_of(me.meta, incarnation + 1, ALIVE), now)
-            self._broadcaster.broadcast(self.standing, NOBODY)
+            self._become(entry_of(me.meta, incarnation + 1, ALIVE), now)
+            self._broadcaster.broadcast(self.entry, NOBODY)
         self._health.note(1)
         return True
 

@@ -47,9 +47,9 @@ from ringgossip.protocol.membership.member_table import (
     LEFT,
     NOBODY,
     SUSPECT,
+    MemberEntry,
     MemberTable,
-    Standing,
-    standing_of,
+    entry_of,
 )
 from ringgossip.protocol.membership.node_metadata import NodeMetadata, fault_of
 from ringgossip.protocol.membership.routes import Routes
@@ -126,40 +126,38 @@ class MemberStates:
 
     # --- state updates ----------------------------------------------------------------------------
 
-    def hear(self, standing: Standing, statement: Statement, accuser: bytes, now: float) -> Out:
+    def hear(self, entry: MemberEntry, statement: Statement, accuser: bytes, now: float) -> Out:
         """Apply an update about a member's current boot. A newer boot requires signed metadata."""
         boot, incarnation, state = statement
-        if boot != standing.meta.boot:
+        if boot != entry.meta.boot:
             return []
-        if standing.is_overridden_by(boot, incarnation, state):
-            return self._believe(standing_of(standing.meta, incarnation, state), now, accuser)
-        if state == SUSPECT and standing.state == SUSPECT and incarnation == standing.incarnation:
-            return self._confirm(standing, accuser, now)
+        if entry.is_overridden_by(boot, incarnation, state):
+            return self._believe(entry_of(entry.meta, incarnation, state), now, accuser)
+        if state == SUSPECT and entry.state == SUSPECT and incarnation == entry.incarnation:
+            return self._confirm(entry, accuser, now)
         return []
 
-    def suspect(self, standing: Standing, now: float) -> Out:
+    def suspect(self, entry: MemberEntry, now: float) -> Out:
         """Suspect a member that failed our own probe."""
-        incarnation = standing.incarnation
-        return self.hear(standing, (standing.meta.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
+        incarnation = entry.incarnation
+        return self.hear(entry, (entry.meta.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
 
-    def _confirm(self, standing: Standing, accuser: bytes, now: float) -> Out:
-        key = standing.meta.key
+    def _confirm(self, entry: MemberEntry, accuser: bytes, now: float) -> Out:
+        key = entry.meta.key
         suspicion = self._suspicions.get(key)
         if suspicion is not None and suspicion.confirm(accuser):
             self._set_deadline(key, suspicion.deadline, now)
             # Rebroadcast each confirmation, so that other members can count independent accusers.
-            self._broadcaster.broadcast(standing, accuser)
+            self._broadcaster.broadcast(entry, accuser)
             self.dirty = True
         return []
 
     def suspicion_due(self, key: bytes, now: float) -> Out:
         """Declare a suspect dead: its suspicion has timed out."""
-        standing = self._member_table.by_key.get(key)
-        if standing is None or standing.state != SUSPECT:
+        entry = self._member_table.by_key.get(key)
+        if entry is None or entry.state != SUSPECT:
             return []
-        return self._believe(
-            standing_of(standing.meta, standing.incarnation, DEAD), now, self._broadcaster.tag
-        )
+        return self._believe(entry_of(entry.meta, entry.incarnation, DEAD), now, self._broadcaster.tag)
 
     def suspected_since(self, key: bytes) -> float:
         """Return when we started to suspect a member, or `NEVER` if it is not a suspect."""
@@ -174,7 +172,7 @@ class MemberStates:
             suspicion.postpone(max(after, now + self._settings.probe_interval - suspicion.deadline))
             self._set_deadline(key, suspicion.deadline, -NEVER)
 
-    def _believe(self, new: Standing, now: float, accuser: bytes = NOBODY, spread: bool = True) -> Out:
+    def _believe(self, new: MemberEntry, now: float, accuser: bytes = NOBODY, spread: bool = True) -> Out:
         meta = new.meta
         key = meta.key
         if key in self._superseded and new.state != LEFT:
@@ -205,16 +203,16 @@ class MemberStates:
             out.append(MetadataChanged(meta.peer))
         return out
 
-    def conclude(self, new: Standing, now: float) -> Out:
+    def conclude(self, new: MemberEntry, now: float) -> Out:
         """Apply a state that every member derives on its own, such as after certificate expiry."""
         return self._believe(new, now)
 
-    def _start_suspicion(self, standing: Standing, accuser: bytes, now: float) -> None:
+    def _start_suspicion(self, entry: MemberEntry, accuser: bytes, now: float) -> None:
         members = self._member_table.live
         needed = self._settings.confirmations if members - 2 >= self._settings.confirmations else 0
-        span = suspicion_span(self._settings, members, standing.meta.facts.patience)
+        span = suspicion_span(self._settings, members, entry.meta.facts.patience)
         suspicion = Suspicion(accuser, now, *span, needed)
-        key = standing.meta.key
+        key = entry.meta.key
         self._suspicions[key] = suspicion
         if self._rng.random() * members < _WARNERS and self._settings.buddy:
             self._deadlines.set(("warning", key), suspicion.deadline)
@@ -227,7 +225,7 @@ class MemberStates:
                 ("warning", key), max(now, deadline - _WARNING * self._settings.probe_interval)
             )
 
-    def _consequences(self, old: Standing | None, new: Standing) -> Out:
+    def _consequences(self, old: MemberEntry | None, new: MemberEntry) -> Out:
         """Return the application events and internal notices for a state change."""
         meta = new.meta
         peer, name = meta.peer, meta.name
@@ -252,8 +250,8 @@ class MemberStates:
             return [Emit(PeerSuspected(name))]
         return []
 
-    def _address(self, standing: Standing) -> str:
-        addresses = self._routes.addresses(standing)
+    def _address(self, entry: MemberEntry) -> str:
+        addresses = self._routes.addresses(entry)
         return str(addresses[0]) if addresses else ""
 
     # --- node metadata ----------------------------------------------------------------------------
@@ -302,18 +300,18 @@ class MemberStates:
         return []
 
     def _standing_with(
-        self, meta: NodeMetadata, known: Standing | None, stated: Statement | None
-    ) -> Standing:
-        """Return a member's standing with its new metadata."""
+        self, meta: NodeMetadata, known: MemberEntry | None, stated: Statement | None
+    ) -> MemberEntry:
+        """Return a member's entry with its new metadata."""
         if meta.key in self._superseded:
-            return standing_of(meta, 0, LEFT)  # Another node has taken its name.
+            return entry_of(meta, 0, LEFT)  # Another node has taken its name.
         if known is not None and known.meta.boot == meta.boot and known.meta.nonce == meta.nonce:
-            return standing_of(meta, known.incarnation, known.state)  # The same process changed its facts.
+            return entry_of(meta, known.incarnation, known.state)  # The same process changed its facts.
         if stated is not None:
             boot, incarnation, state = stated[:3]
             if boot == meta.boot:
-                return standing_of(meta, incarnation, state)
-        return standing_of(meta, 0, ALIVE)
+                return entry_of(meta, incarnation, state)
+        return entry_of(meta, 0, ALIVE)
 
     def _settle_name(self, meta: NodeMetadata, certificate: NodeCertificate, now: float) -> Out:
         """Resolve a name conflict: the higher generation wins, and a tie goes to the larger peer id."""
@@ -337,7 +335,7 @@ class MemberStates:
                 ),
             ]
         self._superseded[rival_key] = certificate.generation
-        return self._believe(standing_of(rival.meta, rival.incarnation, LEFT), now, spread=False)
+        return self._believe(entry_of(rival.meta, rival.incarnation, LEFT), now, spread=False)
 
     def _generation(self, peer: PeerId) -> int:
         if peer[:8] == self._member_table.me:
@@ -351,10 +349,10 @@ class MemberStates:
 
     # --- refused members --------------------------------------------------------------------------
 
-    def refused_is_running(self, standing: Standing, now: float) -> Out:
+    def refused_is_running(self, entry: MemberEntry, now: float) -> Out:
         """Note a sign of a refused member, from itself or by gossip. Only the first one is reported."""
-        meta = standing.meta
-        if standing.state == LEFT:
+        meta = entry.meta
+        if entry.state == LEFT:
             return []
         is_reported = meta.key in self.refused
         self.refused[meta.key] = now
@@ -370,12 +368,12 @@ class MemberStates:
         if now < (due := self.refused[key] + REFUSED_SILENCE):
             self._deadlines.set(("silence", key), due)
             return []
-        standing = self._member_table.by_key.get(key)
-        if standing is None or standing.state >= DEAD:
+        entry = self._member_table.by_key.get(key)
+        if entry is None or entry.state >= DEAD:
             del self.refused[key]
             return []
         self._deadlines.set(("silence", key), now + REFUSED_SILENCE)
-        return self.suspect(standing, now)
+        return self.suspect(entry, now)
 
     # --- certificates ---------------------------------------------------------------------
 
@@ -412,8 +410,8 @@ class MemberStates:
         if now < self._complained_at + _COMPLAINT_GAP:
             return []
         self._complained_at = now
-        standing = self._member_table.by_key.get(peer[:8])
-        name = standing.meta.name if standing is not None else peer.hex()[:12]
+        entry = self._member_table.by_key.get(peer[:8])
+        name = entry.meta.name if entry is not None else peer.hex()[:12]
         return [Emit(PeerProtocolError(name, reason))]
 
     # --- tombstones -------------------------------------------------------------------------------
@@ -457,46 +455,44 @@ class Expiry:
         """Recheck every member's certificate, and mute or unmute the member accordingly."""
         member_table, wall = self._member_table, self._states.wall
         out: Out = []
-        for key, standing in list(member_table.by_key.items()):
-            certificate = self._states.certificate_of(standing.meta.peer)
+        for key, entry in list(member_table.by_key.items()):
+            certificate = self._states.certificate_of(entry.meta.peer)
             if key == member_table.me or certificate is None:
                 continue
             ended = self._states.ended(certificate)
             if ended is None and (wall is None or not expired(certificate, wall)):
-                if key in member_table.muted and not standing.meta.is_too_old:
-                    out += self._unmute(standing)
+                if key in member_table.muted and not entry.meta.is_too_old:
+                    out += self._unmute(entry)
                 continue
             fresh = key not in member_table.muted
             if fresh:
-                out += self._mute(standing, ended)
+                out += self._mute(entry, ended)
             agreed = wall is not None and wall > certificate.not_after + LENIENT
-            is_revoked = ended is not None and (fresh or standing.meta.is_too_old)
+            is_revoked = ended is not None and (fresh or entry.meta.is_too_old)
             if ended is not None:
                 self._states.refused.pop(key, None)
-            if (agreed or is_revoked) and standing.state < DEAD:
-                out += self._states.conclude(standing_of(standing.meta, standing.incarnation, LEFT), now)
+            if (agreed or is_revoked) and entry.state < DEAD:
+                out += self._states.conclude(entry_of(entry.meta, entry.incarnation, LEFT), now)
         return out
 
-    def _mute(self, standing: Standing, ended: NodeCertificate | None) -> Out:
-        meta = standing.meta
+    def _mute(self, entry: MemberEntry, ended: NodeCertificate | None) -> Out:
+        meta = entry.meta
         self._member_table.mute(meta.key)
         self._states.dirty = True
-        if standing.state >= DEAD:
+        if entry.state >= DEAD:
             return []
         if ended is not None:
             event = PeerLeft(meta.name) if ended.retires else NameTakenOver(meta.name, ended.generation)
             return [Emit(event), MemberDown(meta.peer, left=True)]
-        place = next(iter(self._routes.addresses(standing)), None)
+        place = next(iter(self._routes.addresses(entry)), None)
         certificate = self._states.certificate_of(meta.peer)
         remedy = "" if certificate is None else f": {certificate.renewal}"
         reason = f"the certificate of {meta.name!r} has expired (is a clock wrong?){remedy}"
         refused = StrangerRefused("" if place is None else str(place), reason)
         return [Emit(refused), MemberDown(meta.peer, left=True)]
 
-    def _unmute(self, standing: Standing) -> Out:
-        meta = standing.meta
+    def _unmute(self, entry: MemberEntry) -> Out:
+        meta = entry.meta
         self._member_table.unmute(meta.key)
         self._states.dirty = True
-        return (
-            [Emit(PeerRecovered(meta.name)), MemberUp(meta.peer, meta.boot)] if standing.state < DEAD else []
-        )
+        return [Emit(PeerRecovered(meta.name)), MemberUp(meta.peer, meta.boot)] if entry.state < DEAD else []

@@ -8,7 +8,7 @@ This differs from SWIM in one rule. In SWIM, "dead" overrides every "alive", so 
 must rejoin under another name. Here it refutes "dead" like a suspicion, which heals partitions.
 
 Updates are O(1), except for deaths. A member costs about 100 bytes per table, because node metadata
-and `Standing` objects are shared between tables.
+and `MemberEntry` objects are shared between tables.
 
 Source: SWIM (Das et al. 2002), section 4.2.
 """
@@ -41,7 +41,7 @@ _UPDATE = Struct(">8sQIB4s")
 Update = tuple[bytes, int, int, int, bytes]
 
 
-class Standing:
+class MemberEntry:
     """A member's metadata, incarnation and state. Treated as immutable, so that tables can share it."""
 
     __slots__ = ("incarnation", "member", "meta", "state")
@@ -76,9 +76,9 @@ class Standing:
 
 
 @lru_cache(maxsize=4096)
-def standing_of(meta: NodeMetadata, incarnation: int, state: int) -> Standing:
-    """Return a cached, shared `Standing` with these values."""
-    return Standing(meta, incarnation, state)
+def entry_of(meta: NodeMetadata, incarnation: int, state: int) -> MemberEntry:
+    """Return a cached, shared `MemberEntry` with these values."""
+    return MemberEntry(meta, incarnation, state)
 
 
 def read_updates(packed: bytes) -> list[Update]:
@@ -92,9 +92,9 @@ def draw_below(rng: RandomSource, bound: int) -> int:
 
 
 @lru_cache(maxsize=2)
-def _shared_table(metas: tuple[NodeMetadata, ...]) -> tuple[dict[bytes, Standing], dict[str, bytes], int]:
+def _shared_table(metas: tuple[NodeMetadata, ...]) -> tuple[dict[bytes, MemberEntry], dict[str, bytes], int]:
     """Return the table, names and digest with all `metas` alive; cached for a simulated cluster."""
-    table = {meta.key: standing_of(meta, 0, ALIVE) for meta in metas}
+    table = {meta.key: entry_of(meta, 0, ALIVE) for meta in metas}
     names = {meta.name: meta.key for meta in metas}
     return table, names, reduce(lambda digest, meta: digest ^ meta.fingerprint, metas, 0)
 
@@ -105,7 +105,7 @@ class MemberTable:
     def __init__(self, me: NodeMetadata, most: int) -> None:
         self.me = me.key
         self.most = most
-        self.by_key: dict[bytes, Standing] = {me.key: standing_of(me, 0, ALIVE)}
+        self.by_key: dict[bytes, MemberEntry] = {me.key: entry_of(me, 0, ALIVE)}
         self.names: dict[str, bytes] = {me.name: me.key}  # mutate only through `_writable_names`
         self._lent = False  # `names` is shared with other tables (copy on write)
         self.fallen: dict[bytes, float] = {}  # dead or left member -> since when; oldest first
@@ -116,14 +116,14 @@ class MemberTable:
         self._ring: list[bytes] = []
         self._next = 0
 
-    def put(self, standing: Standing, now: float) -> None:
-        """Add a member or replace its state. The caller has checked that `standing` is newer."""
-        meta = standing.meta
+    def put(self, entry: MemberEntry, now: float) -> None:
+        """Add a member or replace its state. The caller has checked that `entry` is newer."""
+        meta = entry.meta
         key = meta.key
         old = self.by_key.get(key)
         was = old is not None and old.state < DEAD
-        is_ = standing.state < DEAD
-        self.by_key[key] = standing
+        is_ = entry.state < DEAD
+        self.by_key[key] = entry
         if old is None or old.meta.name != meta.name:
             self._writable_names().setdefault(meta.name, key)
         if was and old is not None:
@@ -143,11 +143,11 @@ class MemberTable:
 
     def forget(self, key: bytes) -> None:
         """Remove the tombstone of a dead or left member."""
-        standing = self.by_key.pop(key)
+        entry = self.by_key.pop(key)
         del self.fallen[key]
         self.muted.pop(key, None)
-        if self.names.get(standing.meta.name) == key:
-            del self._writable_names()[standing.meta.name]
+        if self.names.get(entry.meta.name) == key:
+            del self._writable_names()[entry.meta.name]
 
     def fill(self, metas: tuple[NodeMetadata, ...]) -> None:
         """Bulk-load enrolled members into a new table. Much faster than calling `put` for each."""
@@ -180,7 +180,7 @@ class MemberTable:
 
         Token nodes (`joined`) may fill only half of the table, so that they cannot crowd out enrolled nodes.
         """
-        if joined and sum(standing.meta.joined for standing in self.by_key.values()) >= self.most // 2:
+        if joined and sum(entry.meta.joined for entry in self.by_key.values()) >= self.most // 2:
             gone = next((key for key in self.fallen if self.by_key[key].meta.joined), None)
             if gone is None:
                 return False
@@ -191,16 +191,16 @@ class MemberTable:
 
     def mute(self, key: bytes) -> None:
         """Stop treating a member, known or not, as live. The list and its digest do not change."""
-        standing = self.by_key.get(key)
-        if standing is not None and standing.state < DEAD:
+        entry = self.by_key.get(key)
+        if entry is not None and entry.state < DEAD:
             self._remove(key)
         self.muted[key] = None
 
     def unmute(self, key: bytes) -> None:
         """Unmute the member."""
         del self.muted[key]
-        standing = self.by_key.get(key)
-        if standing is not None and standing.state < DEAD:
+        entry = self.by_key.get(key)
+        if entry is not None and entry.state < DEAD:
             self._insert(key)
 
     # --- probe order ------------------------------------------------------------------------------
@@ -252,14 +252,14 @@ class MemberTable:
 
     def is_target(self, key: bytes) -> bool:
         """Return whether this is another live, unmuted member."""
-        standing = self.by_key.get(key)
-        return standing is not None and standing.state < DEAD and key != self.me and key not in self.muted
+        entry = self.by_key.get(key)
+        return entry is not None and entry.state < DEAD and key != self.me and key not in self.muted
 
     def others(self) -> Sequence[bytes]:
         """Return the other live, unmuted members. The caller must not keep or modify the result."""
         return self._ring
 
-    def list_entries(self, low: bytes, high: bytes) -> dict[bytes, Standing]:
+    def list_entries(self, low: bytes, high: bytes) -> dict[bytes, MemberEntry]:
         """Return the members with keys in [low, high], sorted by key.
 
         Scans the whole table, so use it only for push-pull sync.

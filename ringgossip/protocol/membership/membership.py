@@ -48,11 +48,11 @@ from ringgossip.protocol.membership.member_table import (
     LEFT,
     NOBODY,
     SUSPECT,
+    MemberEntry,
     MemberTable,
-    Standing,
-    standing_of,
+    entry_of,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata, make_meta, read_meta
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, NodeMetadata, make_meta, read_meta
 from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting
 from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.membership.seeds import CONFIGURED, Seeds
@@ -88,7 +88,7 @@ class Membership:
         *,
         cluster: str,
         signer: Signer,
-        facts: MemberFacts,
+        facts: MemberMetadata,
         seeds: tuple[Address, ...],
         boot: int,
         nonce: bytes,
@@ -107,7 +107,7 @@ class Membership:
         certificate with the end that is in force. `choose` replaces the random choice of gossip partners.
         """
         meta = make_meta(signer, cluster, facts, boot, nonce, 1)
-        me = standing_of(meta, 0, ALIVE)
+        me = entry_of(meta, 0, ALIVE)
         self.me = meta.peer
         self._member_table = MemberTable(meta, settings.most_members)
         self._routes = Routes(by_link_alone=meta.joined)
@@ -210,9 +210,9 @@ class Membership:
 
     def name_of(self, peer: PeerId) -> str:
         """Return a peer's name, or a prefix of its id if the name is unknown."""
-        standing = self._standing(peer)
-        if standing is not None:
-            return standing.meta.name
+        entry = self._entry(peer)
+        if entry is not None:
+            return entry.meta.name
         certificate = self._certificates(peer)
         return certificate.name if certificate is not None else peer.hex()[:12]
 
@@ -234,9 +234,9 @@ class Membership:
         # Skip keys whose name was taken over, so that no name appears twice.
         owner, me = self._member_table.names, self._member_table.me
         found = [
-            self._as_member(standing)
-            for key, standing in self._table.items()
-            if key == me or owner.get(standing.meta.name, key) == key
+            self._as_member(entry)
+            for key, entry in self._table.items()
+            if key == me or owner.get(entry.meta.name, key) == key
         ]
         self._members = tuple(sorted(found, key=lambda member: (member.name, member.peer)))
         self._members_of = alive
@@ -244,13 +244,13 @@ class Membership:
 
     def member(self, peer: PeerId) -> Member | None:
         """Return the member with this id, or None if it is unknown."""
-        standing = self._standing(peer)
-        return self._as_member(standing) if standing is not None else None
+        entry = self._entry(peer)
+        return self._as_member(entry) if entry is not None else None
 
     def suspected(self, peer: PeerId) -> bool:
         """Return whether this member is currently suspected."""
-        standing = self._table.get(peer[:8])
-        return standing is not None and standing.state == SUSPECT
+        entry = self._table.get(peer[:8])
+        return entry is not None and entry.state == SUSPECT
 
     def peer_named(self, name: str) -> PeerId | None:
         """Return the id of the member that owns a name."""
@@ -259,23 +259,23 @@ class Membership:
 
     def addresses(self, peer: PeerId) -> list[Address]:
         """Return a member's addresses, starting with the one that last worked."""
-        standing = self._standing(peer)
-        return self._routes.addresses(standing) if standing is not None else []
+        entry = self._entry(peer)
+        return self._routes.addresses(entry) if entry is not None else []
 
     def datagram_address(self, peer: PeerId) -> Address | None:
         """Return a member's best datagram address, or None if datagrams cannot reach it."""
-        standing = self._standing(peer)
-        return self._routes.address(standing) if standing is not None else None
+        entry = self._entry(peer)
+        return self._routes.address(entry) if entry is not None else None
 
     def is_refused(self, peer: PeerId) -> bool:
         """Return whether this member's release is too old."""
-        standing = self._standing(peer)
-        return standing is not None and standing.meta.is_too_old
+        entry = self._entry(peer)
+        return entry is not None and entry.meta.is_too_old
 
     def refused(self) -> list[Member]:
         """Return the refused members that seem to be running. Like all muted members, they show as left."""
-        standings = filter(None, map(self._table.get, self._states.refused))
-        return [self._as_member(standing) for standing in standings]
+        entries = filter(None, map(self._table.get, self._states.refused))
+        return [self._as_member(entry) for entry in entries]
 
     def is_running_refused(self, name: str) -> bool:
         """Return whether the node of this name is among `refused`."""
@@ -297,9 +297,9 @@ class Membership:
         """Return each token node that has neither left nor been revoked, and when it died (or `NEVER`)."""
         return [
             (certificate, self._member_table.fallen.get(key, NEVER))
-            for key, standing in self._table.items()
-            if standing.meta.joined and standing.state != LEFT
-            if (certificate := self._states.certificate_of(standing.meta.peer)) is not None
+            for key, entry in self._table.items()
+            if entry.meta.joined and entry.state != LEFT
+            if (certificate := self._states.certificate_of(entry.meta.peer)) is not None
             if self._states.ended(certificate) is None
         ]
 
@@ -320,24 +320,24 @@ class Membership:
             self._alive = (
                 *ours,
                 *[
-                    standing.meta.peer
-                    for key, standing in self._table.items()
-                    if standing.state < DEAD and key != me and key not in muted
+                    entry.meta.peer
+                    for key, entry in self._table.items()
+                    if entry.state < DEAD and key != me and key not in muted
                 ],
             )
         return self._alive
 
-    def _standing(self, peer: PeerId) -> Standing | None:
-        standing = self._table.get(peer[:8])
-        return standing if standing is not None and standing.meta.peer == peer else None
+    def _entry(self, peer: PeerId) -> MemberEntry | None:
+        entry = self._table.get(peer[:8])
+        return entry if entry is not None and entry.meta.peer == peer else None
 
-    def _as_member(self, standing: Standing) -> Member:
-        meta = standing.meta
+    def _as_member(self, entry: MemberEntry) -> Member:
+        meta = entry.meta
         if meta.key in self._member_table.muted:
-            return standing.as_member(LEFT)
-        if standing.member is None:
-            standing.member = standing.as_member(standing.state)
-        return standing.member
+            return entry.as_member(LEFT)
+        if entry.member is None:
+            entry.member = entry.as_member(entry.state)
+        return entry.member
 
     # --- joining and leaving ----------------------------------------------------------------------
 
@@ -367,9 +367,9 @@ class Membership:
         self._closed = True
         return out
 
-    def change_facts(self, facts: MemberFacts, now: float) -> Out:
+    def change_metadata(self, facts: MemberMetadata, now: float) -> Out:
         """Update this node's metadata; raise `UsageError` if it is invalid or too large."""
-        self._local_node.change_facts(facts, now)
+        self._local_node.change_metadata(facts, now)
         return self._finish([], now)
 
     def clock_read(self, wall: int, now: float) -> Out:
@@ -394,14 +394,14 @@ class Membership:
             return []
         self._routes.linked[key] = peer
         out: Out = []
-        standing = self._standing(peer)
-        if self._push_pull.awaited(key) or standing is None or is_seed:
+        entry = self._entry(peer)
+        if self._push_pull.awaited(key) or entry is None or is_seed:
             out += self._push_pull.list_for(peer)
             if self._push_pull.is_young(now):
                 for number, delay in enumerate(self._settings.list_follow_up):
                     self._deadlines.set((f"follow {number}", key), now + delay)
-        if standing is not None and standing.state != ALIVE:
-            out.append(Send(peer, Gossip(self._broadcaster.accuse(standing), (), ()), LINK))
+        if entry is not None and entry.state != ALIVE:
+            out.append(Send(peer, Gossip(self._broadcaster.accuse(entry), (), ()), LINK))
         return out + self._prober.link_opened(key)
 
     def seeds(self) -> int:
@@ -423,8 +423,8 @@ class Membership:
     def usurper(self) -> tuple[Address, str] | None:
         """Return an address that we advertise and the name of another member that answers there, if any."""
         found = self._seeds.usurper()
-        standing = None if found is None else self._table.get(found[1])
-        return None if found is None or standing is None else (found[0], standing.meta.name)
+        entry = None if found is None else self._table.get(found[1])
+        return None if found is None or entry is None else (found[0], entry.meta.name)
 
     def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> Out:
         """Replace the seeds of one source, and dial the new ones."""
@@ -443,10 +443,10 @@ class Membership:
         """Handle a closed link by probing `peer` right away, since it may have crashed."""
         key = peer[:8]
         self._routes.linked.pop(key, None)
-        standing = self._table.get(key)
-        if standing is not None and standing.state < DEAD:
+        entry = self._table.get(key)
+        if entry is not None and entry.state < DEAD:
             self._prober.expedite(key, now)
-        elif standing is None:
+        elif entry is None:
             # A seed that has no room for us closes the link before it sends its metadata.
             self._seeds.lost(key, now)
             self._schedule_seeds()
@@ -478,10 +478,10 @@ class Membership:
         """Handle a hello or a datagram of a peer whose release is too old."""
         self._seeds.refused(peer[:8], now)
         self._schedule_seeds()
-        standing = self._standing(peer)
-        if standing is None or not standing.meta.is_too_old:
+        entry = self._entry(peer)
+        if entry is None or not entry.meta.is_too_old:
             return []
-        return self._states.refused_is_running(standing, now)
+        return self._states.refused_is_running(entry, now)
 
     def certificate_arrived(self, certificate: "NodeCertificate", now: float) -> Out:
         """Handle a verified certificate, which pending metadata may be waiting for."""
@@ -543,36 +543,36 @@ class Membership:
         out: Out = []
         if message.updates:
             out += self._push_pull.hear_updates(message.updates, sender, source, now)
-        standing = self._hear_heartbeat(message.pulse, sender, source, now, out)
-        if standing is not None and type(source) is Address:
-            self._routes.heard_from(standing, source, now)
-        out.append(answer(sender, source, self._broadcaster.ack(message.number, standing)))
+        entry = self._hear_heartbeat(message.pulse, sender, source, now, out)
+        if entry is not None and type(source) is Address:
+            self._routes.heard_from(entry, source, now)
+        out.append(answer(sender, source, self._broadcaster.ack(message.number, entry)))
         return out
 
     def _hear_ack(self, message: Ack, sender: PeerId, source: Source, now: float) -> Out:
         out: Out = []
         if message.updates:
             out += self._push_pull.hear_updates(message.updates, sender, source, now)
-        standing = self._hear_heartbeat(message.pulse, sender, source, now, out)
+        entry = self._hear_heartbeat(message.pulse, sender, source, now, out)
         ours = self._prober.acked(message.number, sender)
         if not ours:
             out += self._prober.relay_ack(message.number, sender[:8], message.pulse)
-        if standing is not None:
+        if entry is not None:
             if isinstance(source, Address):
-                if self._routes.answered(standing, source, now):
+                if self._routes.answered(entry, source, now):
                     out.append(MemberReached(sender))
-            elif ours and self._routes.answered_on_link(standing, now):
-                out.append(Emit(DatagramsBlocked(standing.meta.name)))
+            elif ours and self._routes.answered_on_link(entry, now):
+                out.append(Emit(DatagramsBlocked(entry.meta.name)))
         return out
 
     def _on_indirect_ack(self, message: IndirectAck, sender: PeerId, source: Source, now: float) -> Out:
         key = self._prober.acked_indirectly(message.number)
-        standing = self._table.get(key) if key is not None else None
-        if standing is None:
+        entry = self._table.get(key) if key is not None else None
+        if entry is None:
             return []
-        self._routes.reached_through(standing, sender[:8])
+        self._routes.reached_through(entry, sender[:8])
         boot, incarnation, *_ = PULSE.unpack(message.pulse)
-        return self._states.hear(standing, (boot, incarnation, ALIVE), NOBODY, now)
+        return self._states.hear(entry, (boot, incarnation, ALIVE), NOBODY, now)
 
     def _hear_nack(self, message: Nack, sender: PeerId, source: Source, now: float) -> Out:
         self._prober.hear_nack(message.number)
@@ -580,31 +580,31 @@ class Membership:
 
     def _hear_heartbeat(
         self, pulse: bytes, sender: PeerId, source: Source, now: float, out: Out
-    ) -> Standing | None:
+    ) -> MemberEntry | None:
         """Apply the sender's heartbeat; return its updated state, or None if the sender is unknown."""
         boot, incarnation, version, digest, root = PULSE.unpack(pulse)
         key = sender[:8]
-        standing = self._table.get(key)
-        if standing is None or standing.meta.peer != sender:
+        entry = self._table.get(key)
+        if entry is None or entry.meta.peer != sender:
             out += self._push_pull.want((), (key,), sender, source, now)
             return None
-        meta = standing.meta
+        meta = entry.meta
         if boot < meta.boot:
             # An older boot is a replay or a clone. Send the newer metadata, which makes a clone stop.
             out.append(answer(sender, source, Metadata((meta.packed,), (), b"")))
-            return standing
+            return entry
         if boot > meta.boot or version > meta.version:
             out += self._push_pull.want((key,), (), sender, source, now)
-        elif incarnation > standing.incarnation:
-            out += self._states.hear(standing, (boot, incarnation, ALIVE), NOBODY, now)
-            standing = self._table[key]
+        elif incarnation > entry.incarnation:
+            out += self._states.hear(entry, (boot, incarnation, ALIVE), NOBODY, now)
+            entry = self._table[key]
         if digest == self._member_table.digest:
             self._push_pull.agree(key)
         else:
-            out += self._push_pull.differ(standing, now)
+            out += self._push_pull.differ(entry, now)
         if root != NO_ROOT:
             out.append(HeartbeatReceived(sender, root))
-        return standing
+        return entry
 
     # --- timers -----------------------------------------------------------------------------------
 
@@ -666,8 +666,8 @@ class Membership:
         for address in self._seeds.due(now):
             # Do not dial a seed address that belongs to a live member.
             for key in self._member_table.others():
-                standing = self._table[key]
-                if standing.state == ALIVE and address in standing.meta.facts.addresses:
+                entry = self._table[key]
+                if entry.state == ALIVE and address in entry.meta.facts.addresses:
                     self._seeds.answered(address, key)
                     break
         out = self._seeds.wake(now)

@@ -30,7 +30,7 @@ from ringgossip.content.chunks import can_compress, hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
-from ringgossip.identity.member import MemberFacts as MemberFacts
+from ringgossip.identity.member import MemberMetadata as MemberMetadata
 from ringgossip.kind_names import all_kinds
 from ringgossip.kinds import FILES, FIRST_KINDS, added_kinds, has_files, is_kind_name
 from ringgossip.protocol.core import Signer
@@ -182,7 +182,7 @@ class NodeMetadata:
     boot: int
     nonce: bytes
     version: int
-    facts: MemberFacts
+    facts: MemberMetadata
     key: bytes  # first half of the peer id
     fingerprint: int  # 64-bit hash of `packed`, used in the member-list digest
     joined: bool  # whether the member is a token node (it joined with a token)
@@ -195,7 +195,7 @@ class NodeMetadata:
 
 
 def make_meta(
-    signer: Signer, cluster: str, facts: MemberFacts, boot: int, nonce: bytes, version: int
+    signer: Signer, cluster: str, facts: MemberMetadata, boot: int, nonce: bytes, version: int
 ) -> NodeMetadata:
     """Build and sign this node's metadata. Raise `UsageError` if it is invalid or too large."""
     ours = signer.certificate
@@ -244,7 +244,7 @@ def read_meta(packed: bytes) -> NodeMetadata:
     if not all(is_valid(values[field]) for field, is_valid in _LAYOUT.items()):
         raise PeerMisbehaved("its metadata has an invalid field")
     wants = values["wants"]
-    facts = MemberFacts(
+    facts = MemberMetadata(
         addresses=tuple(map(_read_address, values["addresses"])),
         role=values["role"],
         ephemeral=values["ephemeral"],

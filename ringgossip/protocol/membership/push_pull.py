@@ -27,8 +27,8 @@ from ringgossip.protocol.membership.member_table import (
     DEAD,
     SUSPECT,
     UPDATE_BYTES,
+    MemberEntry,
     MemberTable,
-    Standing,
     Update,
     read_updates,
 )
@@ -66,8 +66,8 @@ _MAX_GREETED = 64  # max members notified directly after a restart
 class Difference:
     """The differences between a received page and our member list, in key order."""
 
-    # Entries to send back: (standing, include metadata, include certificate).
-    better: list[tuple[Standing, bool, bool]] = field(default_factory=list)
+    # Entries to send back: (member, include metadata, include certificate).
+    better: list[tuple[MemberEntry, bool, bool]] = field(default_factory=list)
     wanted: list[bytes] = field(default_factory=list)
     strangers: list[bytes] = field(default_factory=list)
     heard: list[Update] = field(default_factory=list)
@@ -76,16 +76,16 @@ class Difference:
 def pages(member_table: MemberTable, whole: bool) -> list[MembersPage]:
     """Return our member list for a peer: one page if `whole` (for a link), else datagram-sized pages."""
     listed = member_table.list_entries(LOWEST, HIGHEST)
-    entries = [(key, standing.list_entry()) for key, standing in listed.items()]
+    entries = [(key, entry.list_entry()) for key, entry in listed.items()]
     if whole:
-        return [MembersPage(LOWEST, HIGHEST, b"".join(entry for _, entry in entries))]
+        return [MembersPage(LOWEST, HIGHEST, b"".join(packed for _, packed in entries))]
     found = []
     low = LOWEST
     for start in range(0, len(entries), _PAGE_ENTRIES):
         part = entries[start : start + _PAGE_ENTRIES]
         last = start + _PAGE_ENTRIES >= len(entries)
         high = HIGHEST if last else part[-1][0]
-        found.append(MembersPage(low, high, b"".join(entry for _, entry in part)))
+        found.append(MembersPage(low, high, b"".join(packed for _, packed in part)))
         low = (int.from_bytes(high, "big") + 1).to_bytes(8, "big") if not last else low
     return found
 
@@ -116,8 +116,8 @@ def compare(page: MembersPage, member_table: MemberTable) -> Difference:
     return found
 
 
-def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Iterator[Metadata]:
-    """Pack (standing, metadata, certificate) entries into messages of at most `room` bytes.
+def pack_metas(found: Iterable[tuple[MemberEntry, bytes, bytes]], room: int) -> Iterator[Metadata]:
+    """Pack (member, metadata, certificate) entries into messages of at most `room` bytes.
 
     The metadata and certificate may be `b""`. A state is sent in the same message as its metadata, so that
     the receiver never mistakes an unknown dead member for a live one.
@@ -126,7 +126,7 @@ def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
     certificates: list[bytes] = []
     states: list[bytes] = []
     left = room
-    for standing, meta, certificate in found:
+    for entry, meta, certificate in found:
         size = UPDATE_BYTES + len(meta) + 3 + len(certificate) + 3
         if certificate and size > room:
             yield Metadata((), (certificate,), b"")
@@ -135,7 +135,7 @@ def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
             yield Metadata(tuple(metas), tuple(certificates), b"".join(states))
             metas, certificates, states, left = [], [], [], room
         left -= size
-        states.append(standing.list_entry())
+        states.append(entry.list_entry())
         if meta:
             metas.append(meta)
         if certificate:
@@ -203,44 +203,50 @@ class PushPull:
         strangers: list[bytes] = []
         for update in read_updates(packed):
             key, boot, incarnation, state, accuser = update
-            standing = self._table.get(key)
-            if standing is None:
+            entry = self._table.get(key)
+            if entry is None:
                 if state < DEAD:
                     strangers.append(key)
-            elif boot > standing.meta.boot and key != self._member_table.me:
+            elif boot > entry.meta.boot and key != self._member_table.me:
                 wanted.append(key)
-            elif state == ALIVE and incarnation == 0 and standing.has_begun(boot):
+            elif state == ALIVE and incarnation == 0 and entry.has_begun(boot):
                 self._broadcaster.beginning_known(key)
             else:
-                if state == DEAD and self._doubts(standing, now):
+                if state == DEAD and self._doubts(entry, now):
                     update = (key, boot, incarnation, SUSPECT, accuser)
-                out += self._apply_update(standing, update, accuser, sender, source, now)
+                out += self._apply_update(entry, update, accuser, sender, source, now)
         if wanted or strangers:
             out += self.want(wanted, strangers, sender, source, now)
         return out
 
-    def _doubts(self, standing: Standing, now: float) -> bool:
+    def _doubts(self, entry: MemberEntry, now: float) -> bool:
         """Return whether to downgrade "dead" to "suspect": a real death follows a period of suspicion.
 
         The period restarts after a local stall, because messages buffered meanwhile are stale.
         """
-        since = max(self._states.suspected_since(standing.meta.key), self._states.back_at)
-        return self._settings.doubt_deaths and standing.state < DEAD and now < since + self._settings.doubt
+        since = max(self._states.suspected_since(entry.meta.key), self._states.back_at)
+        return self._settings.doubt_deaths and entry.state < DEAD and now < since + self._settings.doubt
 
     def _hear_states(self, updates: Iterable[Update], sender: PeerId, source: Source, now: float) -> Out:
         """Apply the entries of a peer's member list."""
         out: Out = []
         for key, boot, incarnation, state, tail in updates:
-            standing = self._table.get(key)
-            if standing is not None:
-                if state == DEAD and standing.state < DEAD:
+            entry = self._table.get(key)
+            if entry is not None:
+                if state == DEAD and entry.state < DEAD:
                     state = SUSPECT
                 update = (key, boot, incarnation, state, tail)
-                out += self._apply_update(standing, update, sender[:4], sender, source, now)
+                out += self._apply_update(entry, update, sender[:4], sender, source, now)
         return out
 
     def _apply_update(
-        self, standing: Standing, update: Update, accuser: bytes, sender: PeerId, source: Source, now: float
+        self,
+        entry: MemberEntry,
+        update: Update,
+        accuser: bytes,
+        sender: PeerId,
+        source: Source,
+        now: float,
     ) -> Out:
         key, boot, incarnation, state, _ = update
         if key == self._member_table.me:
@@ -250,17 +256,17 @@ class PushPull:
                 # Reply to the accuser directly, even if we refuted before: it may have missed that.
                 return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
-        out = self._states.hear(standing, (boot, incarnation, state), accuser, now)
-        return out + self.echo(standing)
+        out = self._states.hear(entry, (boot, incarnation, state), accuser, now)
+        return out + self.echo(entry)
 
-    def echo(self, before: Standing) -> Out:
+    def echo(self, before: MemberEntry) -> Out:
         """Notify a member that has just become a suspect, so that it can refute."""
         after = self._table[before.meta.key]
         if self._broadcaster.buddy and before.state == ALIVE and after.state == SUSPECT:
             return self.warn(after)
         return []
 
-    def warn(self, suspect: Standing) -> Out:
+    def warn(self, suspect: MemberEntry) -> Out:
         """Send a suspect the accusation against it."""
         return [*self._routes.send(suspect, Gossip(self._broadcaster.accuse(suspect), (), ()))]
 
@@ -283,12 +289,12 @@ class PushPull:
 
     def hear_wishes(self, message: MetadataWanted, sender: PeerId, source: Source, now: float) -> Out:
         """Answer a request for metadata."""
-        found: list[tuple[Standing, bool, bool]] = []
+        found: list[tuple[MemberEntry, bool, bool]] = []
         for keys, with_certificate in ((message.known, False), (message.strangers, True)):
             for at in range(0, len(keys), 8):
-                standing = self._table.get(keys[at : at + 8])
-                if standing is not None:
-                    found.append((standing, True, with_certificate))
+                entry = self._table.get(keys[at : at + 8])
+                if entry is not None:
+                    found.append((entry, True, with_certificate))
         if isinstance(source, Address):
             del found[2 * _MAX_REQUEST_KEYS :]
         out = self._send_metas(found, sender, source)
@@ -313,13 +319,13 @@ class PushPull:
                 out += self._routes.send(self._table[key], hello)
         return out
 
-    def _send_metas(self, found: list[tuple[Standing, bool, bool]], sender: PeerId, source: Source) -> Out:
-        def parts() -> Iterable[tuple[Standing, bytes, bytes]]:
-            for standing, with_meta, with_certificate in found:
-                meta = standing.meta
+    def _send_metas(self, found: list[tuple[MemberEntry, bool, bool]], sender: PeerId, source: Source) -> Out:
+        def parts() -> Iterable[tuple[MemberEntry, bytes, bytes]]:
+            for entry, with_meta, with_certificate in found:
+                meta = entry.meta
                 certificate = self._states.certificate_of(meta.peer) if with_certificate else None
                 der = certificate.der if certificate is not None else b""
-                yield standing, meta.packed if with_meta else b"", der
+                yield entry, meta.packed if with_meta else b"", der
 
         room = DATAGRAM_ROOM if isinstance(source, Address) else LINK_ROOM
         return [answer(sender, source, message) for message in pack_metas(parts(), room)]
@@ -407,7 +413,7 @@ class PushPull:
             if len(self._agreed) >= _AGREEING_MEMBERS:
                 self._broadcaster.metas_known()
 
-    def differ(self, standing: Standing, now: float) -> Out:
+    def differ(self, entry: MemberEntry, now: float) -> Out:
         """Handle a digest mismatch: compare lists if it lasts longer than gossip takes to converge."""
         settle = self._settings.list_settle
         if self._differs_since == NEVER:
@@ -421,11 +427,11 @@ class PushPull:
         ):
             return []
         self._exchanged_at = now
-        key, peer = standing.meta.key, standing.meta.peer
+        key, peer = entry.meta.key, entry.meta.peer
         if key in self._routes.linked:
             return self.list_for(peer)
         parts = self._few_pages()
-        address = self._routes.address(standing)
+        address = self._routes.address(entry)
         if parts and address is not None:
             return [Send(address, page, DATAGRAM) for page in parts]
         if len(self._waiting) < _MAX_ASKED:
@@ -487,18 +493,18 @@ class Reconnecting:
         """Ping the next dead member."""
         for _ in range(len(self._dead)):
             key = self._dead.pop(0)
-            standing = self._member_table.by_key.get(key)
-            if standing is None or standing.state != DEAD:
+            entry = self._member_table.by_key.get(key)
+            if entry is None or entry.state != DEAD:
                 continue
             self._dead.append(key)
             recent = now - self._member_table.fallen[key] < self._settings.revisit_recent
             self._within(
                 self._settings.revisit_interval if recent else self._settings.revisit_late_interval, now
             )
-            ping = self._broadcaster.ping(self._prober.next_number(), standing)
-            addresses = self._routes.datagram_addresses(standing)
+            ping = self._broadcaster.ping(self._prober.next_number(), entry)
+            addresses = self._routes.datagram_addresses(entry)
             out: Out = [Send(address, ping, DATAGRAM) for address in addresses[:2]]
             if not addresses or self._rng.random() < _LINK_SHARE:
-                out.append(NeedLink(standing.meta.peer))
+                out.append(NeedLink(entry.meta.peer))
             return out
         return []

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Send, Source
-from ringgossip.protocol.membership.member_table import Standing
+from ringgossip.protocol.membership.member_table import MemberEntry
 from ringgossip.wire.messages import Message
 
 # Datagrams to a member count as blocked after `_MISSES` consecutive probes that were acked only over the
@@ -44,62 +44,62 @@ class Routes:
         # Time of the first ack that came only over a link since we last received a datagram.
         self._links_alone_since = NEVER
 
-    def addresses(self, standing: Standing) -> list[Address]:
+    def addresses(self, entry: MemberEntry) -> list[Address]:
         """Return a member's addresses, best first."""
-        known = list(standing.meta.facts.addresses)
-        route = self._ways.get(standing.meta.key)
+        known = list(entry.meta.facts.addresses)
+        route = self._ways.get(entry.meta.key)
         if route is not None and route.learned is not None:
             known = [route.learned, *[address for address in known if address != route.learned]]
         return known
 
-    def takes_datagrams(self, standing: Standing) -> bool:
+    def takes_datagrams(self, entry: MemberEntry) -> bool:
         """Return whether this node and the member can use datagrams at all."""
-        meta = standing.meta
+        meta = entry.meta
         return bool(meta.facts.addresses) and not (self.by_link_alone or meta.joined)
 
-    def datagram_addresses(self, standing: Standing) -> list[Address]:
+    def datagram_addresses(self, entry: MemberEntry) -> list[Address]:
         """Return a member's datagram addresses, best first."""
-        return self.addresses(standing) if self.takes_datagrams(standing) else []
+        return self.addresses(entry) if self.takes_datagrams(entry) else []
 
-    def address(self, standing: Standing) -> Address | None:
+    def address(self, entry: MemberEntry) -> Address | None:
         """Return the best address for datagrams, if there is one."""
-        if self.by_link_alone or standing.meta.joined:
+        if self.by_link_alone or entry.meta.joined:
             return None
-        route = self._ways.get(standing.meta.key)
+        route = self._ways.get(entry.meta.key)
         if route is not None and route.learned is not None:
             return route.learned
-        known = standing.meta.facts.addresses
+        known = entry.meta.facts.addresses
         return known[0] if known else None
 
-    def send(self, standing: Standing, message: Message) -> list[Send]:
+    def send(self, entry: MemberEntry, message: Message) -> list[Send]:
         """Return the effects that send a message to a member; empty if there is no route now."""
-        meta = standing.meta
+        meta = entry.meta
         key = meta.key
         route = self._ways.get(key)
         if route is None and meta.facts.addresses and not (self.by_link_alone or meta.joined):
             return [Send(meta.facts.addresses[0], message, DATAGRAM)]
-        address = self.address(standing)
+        address = self.address(entry)
         if address is None or (route is not None and route.blocked and key in self.linked):
-            return [Send(standing.meta.peer, message, LINK)] if key in self.linked else []
+            return [Send(entry.meta.peer, message, LINK)] if key in self.linked else []
         return [Send(address, message, DATAGRAM)]
 
-    def probe(self, standing: Standing, message: Message) -> list[Send]:
+    def probe(self, entry: MemberEntry, message: Message) -> list[Send]:
         """Like `send`, but periodically retry datagrams to a member for which they are blocked."""
-        out = self.send(standing, message)
-        route = self._ways.get(standing.meta.key) if self._ways else None
+        out = self.send(entry, message)
+        route = self._ways.get(entry.meta.key) if self._ways else None
         if route is not None and route.blocked and out and out[0].lane is LINK:
             route.probes += 1
-            address = self.address(standing)
+            address = self.address(entry)
             if route.probes % _RECHECK == 0 and address is not None:
                 out.append(Send(address, message, DATAGRAM))
         return out
 
-    def ask(self, standing: Standing, message: Message, by_link: bool, now: float) -> list[Send]:
+    def ask(self, entry: MemberEntry, message: Message, by_link: bool, now: float) -> list[Send]:
         """Like `send`, but use an open link if `by_link` is set or no datagram has arrived recently."""
-        key = standing.meta.key
+        key = entry.meta.key
         if key in self.linked and (by_link or now - self._heard_at > _SILENCE):
-            return [Send(standing.meta.peer, message, LINK)]
-        return self.send(standing, message)
+            return [Send(entry.meta.peer, message, LINK)]
+        return self.send(entry, message)
 
     def is_indirect(self, key: bytes) -> bool:
         """Return whether this member is reachable only through other members."""
@@ -113,10 +113,10 @@ class Routes:
 
     # --- observations -----------------------------------------------------------------------------
 
-    def heard_from(self, standing: Standing, source: Address, now: float) -> None:
+    def heard_from(self, entry: MemberEntry, source: Address, now: float) -> None:
         """Record a datagram from a member. If `source` is not in its metadata, send there from now on."""
         self._heard_at, self._links_alone_since = now, NEVER
-        known, key = standing.meta.facts.addresses, standing.meta.key
+        known, key = entry.meta.facts.addresses, entry.meta.key
         route = self._ways.get(key)
         if source in known:
             if route is not None and route.learned is not None and route.learned not in known:
@@ -124,15 +124,15 @@ class Routes:
         elif route is None or route.learned != source:
             self._route(key).learned = source
 
-    def answered(self, standing: Standing, source: Address, now: float) -> bool:
+    def answered(self, entry: MemberEntry, source: Address, now: float) -> bool:
         """Record an ack from `source`, which becomes the member's preferred address.
 
         Return whether the member was reachable only indirectly until now.
         """
         self._heard_at, self._links_alone_since = now, NEVER
-        key = standing.meta.key
+        key = entry.meta.key
         route = self._ways.get(key)
-        known = standing.meta.facts.addresses
+        known = entry.meta.facts.addresses
         first = bool(known) and (known[0] is source or known[0] == source)
         if route is None and first:
             return False
@@ -146,11 +146,11 @@ class Routes:
             self._route(key).learned = source
         return back
 
-    def answered_on_link(self, standing: Standing, now: float) -> bool:
+    def answered_on_link(self, entry: MemberEntry, now: float) -> bool:
         """Record an ack that came only over the link; return whether to emit `DatagramsBlocked`."""
-        if not self.takes_datagrams(standing):
+        if not self.takes_datagrams(entry):
             return False
-        route = self._route(standing.meta.key)
+        route = self._route(entry.meta.key)
         route.indirect = False
         route.missed += 1
         self._links_alone_since = min(self._links_alone_since, now)
@@ -161,9 +161,9 @@ class Routes:
             return True
         return False
 
-    def reached_through(self, standing: Standing, helper: bytes) -> None:
+    def reached_through(self, entry: MemberEntry, helper: bytes) -> None:
         """Record that `helper` reached a member that we could not."""
-        route = self._route(standing.meta.key)
+        route = self._route(entry.meta.key)
         route.helper = helper
         route.missed += 1
         if route.missed >= 2:
@@ -175,10 +175,10 @@ class Routes:
         if by != key:
             self._route(key).helper = by
 
-    def missed(self, standing: Standing) -> None:
+    def missed(self, entry: MemberEntry) -> None:
         """Handle a failed probe: fall back from a learned address to the advertised ones."""
-        route = self._ways.get(standing.meta.key)
-        if route is not None and standing.meta.facts.addresses:
+        route = self._ways.get(entry.meta.key)
+        if route is not None and entry.meta.facts.addresses:
             route.learned = None
 
     def forget(self, key: bytes) -> None:

@@ -41,7 +41,7 @@ from ringgossip.protocol.core import (
     Signer,
     Source,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, NodeMetadata
 from ringgossip.protocol.peer import (
     dispatch,
     on_bucket,
@@ -71,7 +71,7 @@ class PeerCore:
         *,
         cluster: str,
         signer: Signer,
-        facts: MemberFacts,
+        facts: MemberMetadata,
         seeds: tuple[Address, ...],
         settings: ProtocolSettings,
         boot: int,
@@ -174,11 +174,11 @@ class PeerCore:
         m = self.machines
         return finish(m, m.membership.set_seeds(source, addresses, now), now)
 
-    def change_facts(self, facts: MemberFacts, now: float) -> list[Effect]:
+    def change_metadata(self, facts: MemberMetadata, now: float) -> list[Effect]:
         """Update this node's metadata, and re-evaluate the policy."""
         m = self.machines
         old_metadata = m.rules.facts()
-        m.rules.change_facts(facts)
+        m.rules.change_metadata(facts)
         return finish(m, on_members.advertise_if_changed(m, old_metadata, now), now)
 
     def change_rules(self, settings: RuleSettings, now: float) -> list[Effect]:

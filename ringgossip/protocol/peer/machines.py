@@ -54,7 +54,7 @@ from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import (
-    MemberFacts,
+    MemberMetadata,
     kinds_of,
 )
 from ringgossip.protocol.membership.remembered import RememberedMembers
@@ -64,7 +64,7 @@ from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.spreading import Spreading
+from ringgossip.protocol.policy.spreading import TargetSelection
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -129,7 +129,7 @@ class Machines:
         *,
         cluster: str,
         signer: Signer,
-        facts: MemberFacts,
+        facts: MemberMetadata,
         seeds: tuple[Address, ...],
         settings: ProtocolSettings,
         boot: int,
@@ -204,7 +204,7 @@ class Machines:
 
     # --- the layers that `Context` has --------------------------------------------------------------
 
-    def _build_records(self, cluster: str, facts: MemberFacts, restored: Restored) -> None:
+    def _build_records(self, cluster: str, facts: MemberMetadata, restored: Restored) -> None:
         """Construct the catalog, and what else is kept for each artifact."""
         self.catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
         self.outline = Outline(self.catalog)
@@ -217,7 +217,7 @@ class Machines:
     def _build_members(
         self,
         cluster: str,
-        facts: MemberFacts,
+        facts: MemberMetadata,
         seeds: tuple[Address, ...],
         restored: Restored,
         choose: Choose | None,
@@ -420,7 +420,7 @@ class Machines:
             copy_counts=self.copy_counts,
             rng=self._rng,
         )
-        self.spreading = Spreading(
+        self.target_selection = TargetSelection(
             self.rules,
             holders=self.wants.chosen_holders,
             member=self.membership.member,
@@ -484,7 +484,7 @@ class Machines:
         self.rumors = Rumors(
             settings=self.settings.rumors,
             rng=self._rng,
-            partners=self.spreading.partners,
+            partners=self.target_selection.partners,
             route=self._route,
             members=self.membership.live_count,
             knows=self.knows_set,

@@ -16,7 +16,7 @@ from ringgossip.protocol.core import (
     RouteWorked,
     Source,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.wire.messages import DialMe, SignalForwarded
 
@@ -47,7 +47,7 @@ def on_member_down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.anti_entropy.member_down(notice.peer)
     m.dialing.forget(notice.peer)
     m.breakers.forget(notice.peer)
-    m.spreading.forget_gone_members()
+    m.target_selection.forget_gone_members()
     m.rules.on_member_down(notice.peer, notice.left, now)
     m.lost_versions.on_member_down(notice.peer, now)
     m.departed_holders.on_member_down(notice.peer, now)
@@ -85,14 +85,14 @@ def check_bucket_access(m: Machines, peer: PeerId, now: float) -> Out:
     return out
 
 
-def advertise_if_changed(m: Machines, old_metadata: MemberFacts, now: float) -> Out:
+def advertise_if_changed(m: Machines, old_metadata: MemberMetadata, now: float) -> Out:
     """If our node metadata has changed, re-evaluate the policy and advertise the new metadata."""
     if m.rules.facts() == old_metadata:
         return []
     m.rules.on_members_changed(now)
     m.keep.tick(now)
     m.overlay.metadata_changed()
-    return m.membership.change_facts(m.rules.facts(), now)
+    return m.membership.change_metadata(m.rules.facts(), now)
 
 
 def on_keep_limits_reached(m: Machines, notice: LimitsReached, now: float) -> Out:

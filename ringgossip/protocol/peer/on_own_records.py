@@ -85,7 +85,7 @@ def _on_version_published(m: Machines, record: Record, before: Record | None, no
 def _push(m: Machines, record: Record, now: float) -> Out:
     """Choose the first peers that should pull our new version, and track whether it reaches them."""
     out: Out = []
-    targets, refusals = m.spreading.push_targets(record, now)
+    targets, refusals = m.target_selection.push_targets(record, now)
     is_update_of_growing_file = record.is_routine
     if is_update_of_growing_file:
         # `on_record_admitted` has already passed it to `announcing`. Track only the peers that it notifies.

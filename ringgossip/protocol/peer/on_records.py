@@ -39,7 +39,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.peer import on_copies, on_members
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire.messages import Batch, Holding, Message, News, Records
 
@@ -373,7 +373,7 @@ def on_rank_changed(m: Machines, change: RankChanged, now: float) -> Out:
         out.append(WantChanged(record, wanted=True))
         return out
     verdict = m.wants.our_verdict(record)
-    if isinstance(verdict, No):
+    if isinstance(verdict, Refusal):
         out.append(WantChanged(record, wanted=False, code=verdict.code))
     return out
 

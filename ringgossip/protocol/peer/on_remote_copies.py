@@ -215,9 +215,9 @@ def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: f
     if code == "disk":
         m.offering.on_offer_declined_for_size(newest.key, peer)
     if code.startswith(("failed:", "not_wanted")):
-        return []  # These are about one version. `spreading` notes only refusals of a whole kind.
+        return []  # These are about one version. `target_selection` notes only refusals of a whole kind.
     out: Out = []
-    for effect in m.spreading.on_refusal(peer, newest.kind, code):
+    for effect in m.target_selection.on_refusal(peer, newest.kind, code):
         if isinstance(effect, Emit):  # throttled, in case the answer keeps changing
             out += m.event_throttle.emit(f"{peer.hex()} {newest.kind}", effect.event, now)
     return out

@@ -17,8 +17,8 @@ from ringgossip.identity import PeerId
 from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.newcomers import Contacts
-from ringgossip.protocol.catalog.pointing import Pointing
-from ringgossip.protocol.lateness import Arrears
+from ringgossip.protocol.catalog.pointing import PointerRules
+from ringgossip.protocol.lateness import MissingVersions
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, SYMLINKS, max_streams
 from ringgossip.protocol.membership.releases import too_old
@@ -27,11 +27,11 @@ from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import offload
 from ringgossip.protocol.policy.persisted_flags import PINNED
-from ringgossip.protocol.reachability import Heard
+from ringgossip.protocol.reachability import DialBackResults
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, version_of
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose, are_enough
 from ringgossip.protocol.replicas.redundancy.repair import MAX_WORST, Shortage
-from ringgossip.protocol.requests.answers import Short, SyncProgress
+from ringgossip.protocol.requests.answers import SyncProgress, UnderReplicated
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Waiting
 from ringgossip.protocol.status.overview import Overview, overview
@@ -72,7 +72,7 @@ class Queries(MemberQueries):
         views = Views(context, m.shared_storage)
         self._views = views
         explainer = m.explainer
-        pointing = Pointing(context, choice=m.choice)
+        pointer_rules = PointerRules(context, choice=m.choice)
         waiting = Waiting(context)
         search = Search(context, views)
 
@@ -137,7 +137,7 @@ class Queries(MemberQueries):
         self.versions_by_author = m.choice.versions_by_author
         self.obtainable_versions = m.choice.obtainable
         self.delivery_candidates = m.choice.candidates
-        self.delivery = pointing.delivery  # the version that belongs at a path
+        self.delivery = pointer_rules.delivery  # the version that belongs at a path
         self.authors_left_out = m.choice.left_out
         self.sidecars = m.choice.sidecars
         self.steps = m.catalog.steps
@@ -146,8 +146,8 @@ class Queries(MemberQueries):
         # Pointers, such as `latest`, and their targets.
         self.pointers = m.series.pointers
         self.named_paths = m.series.named_paths
-        self.target_slots = pointing.target_slots
-        self.is_target_there = pointing.is_target_there
+        self.target_slots = pointer_rules.target_slots
+        self.is_target_there = pointer_rules.is_target_there
 
         # The copies on this node. An artifact's newest one is the visible one.
         self.holds = m.inventory.holds
@@ -225,7 +225,7 @@ class Queries(MemberQueries):
         self.bytes_in_flight = m.transfer.scheduler.bytes_in_flight
         self.first_waiting_downloads = waiting.first
         self.waiting_download_count = waiting.count
-        self.arrears = Arrears(context, wanters=m.audience.wanters)
+        self.missing_versions = MissingVersions(context, wanters=m.audience.wanters)
 
         # Uploads, bandwidth limits and routes.
         self.uploads = views.uploads
@@ -442,7 +442,7 @@ class Queries(MemberQueries):
         """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
         return self._m.placement.fallbacks
 
-    def under_replicated(self, now: float) -> list[Short]:
+    def under_replicated(self, now: float) -> list[UnderReplicated]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""
         return [*self._m.repair.under_replicated(now), *self._m.older_version_repair.under_replicated()]
 
@@ -512,9 +512,9 @@ class Queries(MemberQueries):
 
     # --- links and relays -------------------------------------------------------------------------
 
-    def dial_backs(self) -> list[Heard]:
+    def dial_backs(self) -> list[DialBackResults]:
         """Return the answers to the current dial-back test so far."""
-        return self._m.reachability.heard
+        return self._m.reachability.results
 
     def max_streams(self, peer: PeerId) -> int:
         """Return a member's limit of bulk connections; 1 for an unknown member."""

@@ -28,7 +28,7 @@ from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.eligibility import CODES, Candidate, No, Verdict, may_receive
+from ringgossip.protocol.policy.eligibility import CODES, Candidate, Refusal, Verdict, may_receive
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.weights import holder_worth
 
@@ -52,7 +52,7 @@ class Wanted:
 
 def refusal_code(verdict: Wanted | Verdict) -> str:
     """Return the reason code of a refusal; empty for any other verdict."""
-    return verdict.code if isinstance(verdict, No) else ""
+    return verdict.code if isinstance(verdict, Refusal) else ""
 
 
 def wanted_kinds(peer: Candidate) -> tuple[str, ...]:
@@ -464,7 +464,7 @@ class Census:
         member = self._members[me]
         read_refusal = self._read_refusals.get(me)
         if read_refusal and member.name != origin:
-            return No(read_refusal, f"{member.name}: {CODES[read_refusal]}")
+            return Refusal(read_refusal, f"{member.name}: {CODES[read_refusal]}")
         verdict = may_receive(member, self.kind)
         if not verdict:
             return verdict
@@ -476,7 +476,9 @@ class Census:
         )
         requests_own_version = asked and author is member  # An author may lack its own version.
         if shares_disk and not requests_own_version:
-            return No("storage_group", f"{member.name} reads the disk of {origin}, where the file is stored")
+            return Refusal(
+                "storage_group", f"{member.name} reads the disk of {origin}, where the file is stored"
+            )
         if asked:
             return Wanted("asked", f"{member.name} was asked to get it, by a user there or another peer")
         if self._takes(member):
@@ -487,7 +489,9 @@ class Census:
         """Return the verdict for a member whose role or filters select the artifact."""
         downloader = self._downloader_for(taker, key)
         if downloader is not taker:
-            return No("storage_group", f"{downloader.name} pulls it to the disk that {taker.name} shares")
+            return Refusal(
+                "storage_group", f"{downloader.name} pulls it to the disk that {taker.name} shares"
+            )
         if taker.peer in self._matched_filters:
             return wanted_by_filter(taker.name, self._matched_filters[taker.peer])
         if taker.peer not in self._role_verdicts:
@@ -503,9 +507,13 @@ class Census:
             (holder for holder in holders if holder.failure_domain == member.failure_domain), None
         )
         if downloader is None:
-            return No("not_wanted", f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}")
+            return Refusal(
+                "not_wanted", f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}"
+            )
         if downloader is not member:
-            return No("storage_group", f"{downloader.name} pulls it to the disk that {member.name} shares")
+            return Refusal(
+                "storage_group", f"{downloader.name} pulls it to the disk that {member.name} shares"
+            )
         copy_text = self._copy_text(member, key, origin, incumbents, awaited)
         return Wanted("holder", f"{member.name} was chosen to hold {copy_text}")
 

@@ -95,7 +95,7 @@ CODES = {
 
 
 @frozen
-class Yes:
+class Eligible:
     """A positive verdict; truthy."""
 
     def __bool__(self) -> bool:
@@ -103,7 +103,7 @@ class Yes:
 
 
 @frozen
-class No:
+class Refusal:
     """A refusal; falsy. `code` is a key of `CODES` for scripts, and `sentence` is for people."""
 
     code: str
@@ -113,8 +113,8 @@ class No:
         return False
 
 
-Verdict = Yes | No
-YES = Yes()
+Verdict = Eligible | Refusal
+YES = Eligible()
 _DEFAULT_RULES = DiskRules()
 _RESUME_FACTOR = 2  # A stopped disk resumes with this multiple of `min_free_bytes` and of the inode reserve.
 
@@ -174,17 +174,17 @@ def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -
         code = peer.refuses.get(kind)
         if code is None:
             return YES
-        return No(code, f"{peer.name}: {CODES.get(code, 'it refuses this kind of data')}")
+        return Refusal(code, f"{peer.name}: {CODES.get(code, 'it refuses this kind of data')}")
     allowed_kinds = receivable_kinds(peer)
     is_named = allowed_kinds is not None and kind in allowed_kinds
     if peer.role == "coordinator" and not is_named:
-        return No("coordinator", f"{peer.name} is a coordinator and its `receive:` does not name {kind}")
+        return Refusal("coordinator", f"{peer.name} is a coordinator and its `receive:` does not name {kind}")
     if kind in peer.excluded:
-        return No("excluded", f"{peer.name} is excluded from {kind}")
+        return Refusal("excluded", f"{peer.name} is excluded from {kind}")
     if peer.state != "ready":
-        return No("status", f"{peer.name} is {peer.state}, not ready")
+        return Refusal("status", f"{peer.name} is {peer.state}, not ready")
     if allowed_kinds is not None and not is_named:
-        return No("kind", f"`receive:` of {peer.name} does not name {kind}")
+        return Refusal("kind", f"`receive:` of {peer.name} does not name {kind}")
     return _disk_verdict(peer, kind, rules)
 
 
@@ -194,14 +194,14 @@ def _disk_verdict(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
     if disk is None or not disk_blocks(kind, disk, peer.disk_stopped, rules):
         return YES
     if disk.free < rules.floor_bytes:
-        return No(
+        return Refusal(
             "disk",
             f"only {bytes_text(disk.free)} are free on the disk of {peer.name}, which receives nothing below "
             f"{bytes_text(rules.floor_bytes)}",
         )
     if disk.inodes is not None and disk.lacks_inodes(_RESUME_FACTOR):
-        return No("disk", f"the disk of {peer.name} has too many files: {disk.inodes.text}")
-    return No(
+        return Refusal("disk", f"the disk of {peer.name} has too many files: {disk.inodes.text}")
+    return Refusal(
         "disk",
         f"the disk of {peer.name} is {disk.share * 100:.0f} % full with {bytes_text(disk.free)} free; "
         f"it receives again at {rules.resume_percent:g} %",
@@ -213,7 +213,7 @@ def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:
     verdict = may_receive(receiver, kind)
     shares_disk = sender.storage_group is not None and sender.storage_group == receiver.storage_group
     if verdict and shares_disk:
-        return No(
+        return Refusal(
             "storage_group",
             f"{receiver.name} reads the disk of {sender.name} (storage group {sender.storage_group})",
         )
@@ -225,6 +225,6 @@ def refusals(me: Candidate, kinds: Iterable[str], rules: DiskRules) -> Mapping[s
     codes = {}
     for kind in kinds:
         verdict = may_receive(me, kind, rules)
-        if isinstance(verdict, No):
+        if isinstance(verdict, Refusal):
             codes[kind] = verdict.code
     return codes

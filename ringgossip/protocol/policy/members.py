@@ -20,7 +20,7 @@ from ringgossip.protocol.membership.node_metadata import (
     LIMITS,
     PLANES,
     RANKS,
-    MemberFacts,
+    MemberMetadata,
     kinds_of,
     unknown_kinds,
 )
@@ -32,7 +32,7 @@ _MAX_CANDIDATES = 64  # in the cache
 _MAX_USED_SHARE = 0.99  # A share of 1 would divide by zero in `_advertised_disk`.
 
 
-def _advertised_disk(facts: MemberFacts) -> DiskUse | None:
+def _advertised_disk(facts: MemberMetadata) -> DiskUse | None:
     """Return a member's disk usage in bytes, if known. Its metadata has the used share and the free bytes."""
     if facts.disk_used is None or facts.disk_free is None:
         return None
@@ -50,7 +50,7 @@ class Members:
         member: Callable[[PeerId], Member | None],
         certificate: Callable[[PeerId], NodeCertificate | None],
         settings: Callable[[], RuleSettings],
-        facts: Callable[[], MemberFacts],
+        facts: Callable[[], MemberMetadata],
     ) -> None:
         self._member = member
         self._certificate = certificate

@@ -35,14 +35,14 @@ _Name = tuple[str, str]  # kind and name
 _Author = tuple[str, str]  # kind and origin
 
 
-class _Standing(NamedTuple):
+class _Ranking(NamedTuple):
     """The ranking of one name."""
 
     leading: tuple[Record, ...] = ()  # the winner, and the next version with other content
     outranked: frozenset[str] = frozenset()  # authors
 
 
-_UNCONTESTED: Final = _Standing()
+_UNCONTESTED: Final = _Ranking()
 
 
 class Ranking:
@@ -52,7 +52,7 @@ class Ranking:
         """`current` returns an artifact's newest record or its fallback; None if the artifact is lost."""
         self._catalog = catalog
         self._current = current
-        self._standings: dict[_Name, _Standing] = {}  # only for the names with an outranked version
+        self._rankings: dict[_Name, _Ranking] = {}  # only for the names with an outranked version
         self._pointers: dict[ArtifactKey, Target] = {}  # the target of each listed pointer
         self._pointer_counts: Counter[Target] = Counter()  # how many of those pointers have each target
         self._lost_files: dict[_Author, set[str]] = {}  # names whose newest version has no living holder
@@ -63,7 +63,7 @@ class Ranking:
 
     def restore(self, newest: Record, now: float) -> None:
         """Load one record of the restored catalog, which must be complete."""
-        needs_ranking = newest.kind in RANKED_KINDS and (newest.kind, newest.name) not in self._standings
+        needs_ranking = newest.kind in RANKED_KINDS and (newest.kind, newest.name) not in self._rankings
         is_pointer = target_of(newest) is not None
         if needs_ranking or is_pointer:
             self.on_artifact_changed(newest, now)
@@ -72,19 +72,19 @@ class Ranking:
 
     def is_outranked(self, record: Record) -> bool:
         """Return whether a version's artifact is outranked. An author's older versions share its rank."""
-        if not self._standings:
+        if not self._rankings:
             return False
-        return record.origin in self._standing_of(record).outranked
+        return record.origin in self._ranking_of(record).outranked
 
     def leading_versions(self, outranked: Record) -> tuple[Record, ...]:
         """Return the versions that outrank this one, the winner first."""
-        return self._standing_of(outranked).leading
+        return self._ranking_of(outranked).leading
 
-    def _standing_of(self, record: Record) -> _Standing:
+    def _ranking_of(self, record: Record) -> _Ranking:
         name = record.name
         if is_bundle(record):
             name = subject_of(name)  # Sidecars follow their file.
-        return self._standings.get((record.kind, name), _UNCONTESTED)
+        return self._rankings.get((record.kind, name), _UNCONTESTED)
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -162,10 +162,10 @@ class Ranking:
         listed = [
             newest for newest in catalog.unarchived_records_named(kind, name) if not catalog.unlisted(newest)
         ]
-        before = self._standings.pop((kind, name), _UNCONTESTED)
-        after = self._standing_among(listed) if len(listed) > 1 else _UNCONTESTED
+        before = self._rankings.pop((kind, name), _UNCONTESTED)
+        after = self._ranking_among(listed) if len(listed) > 1 else _UNCONTESTED
         if after.outranked:
-            self._standings[kind, name] = after
+            self._rankings[kind, name] = after
         changed_authors = before.outranked.symmetric_difference(after.outranked)
         file_keys = [ArtifactKey(kind, origin, name) for origin in sorted(changed_authors)]
         bundle_keys = [bundle_key(key) for key in file_keys]
@@ -180,7 +180,7 @@ class Ranking:
         """Return an artifact's current version, or its newest record if the artifact is lost."""
         return self._current(newest) or newest
 
-    def _standing_among(self, listed: list[Record]) -> _Standing:
+    def _ranking_among(self, listed: list[Record]) -> _Ranking:
         """Return the ranking of a name, given the newest record of each of its authors."""
         leading_by_root: dict[bytes, Record] = {}
         outranked = set()
@@ -201,7 +201,7 @@ class Ranking:
                 dependants[newest.kind, newest.name] = None
             if not self._may_lack_partner(current):
                 leading_by_root[current.root] = current
-        return _Standing(tuple(leading_by_root.values()), frozenset(outranked))
+        return _Ranking(tuple(leading_by_root.values()), frozenset(outranked))
 
     def _is_never_outranked(self, record: Record) -> bool:
         """Return whether a version is pinned, offloaded, kept with `versions`, or a pointer's target."""

@@ -12,7 +12,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import RandomSource
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.weighted_sampling import Turns
+from ringgossip.protocol.policy.weighted_sampling import FairSampler
 from ringgossip.strategies import NEVER, PLANS, Plan
 
 
@@ -74,7 +74,7 @@ def push_targets(
     plan: Plan,
     candidates: Iterable[Candidate],
     weight: Callable[[Candidate], float],
-    turns: "Turns[PeerId]",
+    sampler: "FairSampler[PeerId]",
     rng: RandomSource,
 ) -> list[Candidate]:
     """Return the peers to push a new publication to, in order.
@@ -85,7 +85,7 @@ def push_targets(
     pool = {candidate.peer: candidate for candidate in candidates}
     weights = {peer: weight(candidate) for peer, candidate in pool.items()}
     count = len(pool) if plan.everyone else plan.fanout
-    order = [pool[peer] for peer in turns.order(weights, count, rng)]
+    order = [pool[peer] for peer in sampler.order(weights, count, rng)]
     if plan.persistent_first:
         order.sort(key=lambda candidate: candidate.ephemeral)
     first_by_disk: dict[tuple[str, str | PeerId], Candidate] = {}
@@ -94,5 +94,5 @@ def push_targets(
             break
         first_by_disk.setdefault(candidate.failure_domain, candidate)
     targets = list(first_by_disk.values())
-    turns.note(weights, [target.peer for target in targets])
+    sampler.note(weights, [target.peer for target in targets])
     return targets

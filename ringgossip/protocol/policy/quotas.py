@@ -17,7 +17,7 @@ from ringgossip.content.folders import DISK_BYTES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.policy.eligibility import YES, No, Verdict
+from ringgossip.protocol.policy.eligibility import YES, Refusal, Verdict
 from ringgossip.protocol.policy.rules import Rules
 
 _MIN_CHARGE = 4096  # Even an empty file takes a block and a row of the index.
@@ -189,7 +189,7 @@ class Quotas:
             authors = f"the nodes of {account.name}, such as {record.origin},"
         else:
             authors = account.name
-        return No(
+        return Refusal(
             "quota",
             f"{authors} would exceed `quota.{account.setting}` of {bytes_text(limit)} on "
             f"{self._rules.myself().name}: {bytes_text(self._used_without(account, record.key))} are stored, "

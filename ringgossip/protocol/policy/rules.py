@@ -30,7 +30,7 @@ from ringgossip.protocol.membership.node_metadata import (
     LEAVING,
     LIMITS,
     RANKS,
-    MemberFacts,
+    MemberMetadata,
     kinds_of,
 )
 from ringgossip.protocol.policy.census import (
@@ -41,7 +41,7 @@ from ringgossip.protocol.policy.census import (
 )
 from ringgossip.protocol.policy.eligibility import (
     Candidate,
-    No,
+    Refusal,
     disk_blocks,
     disk_stops,
     may_receive,
@@ -52,7 +52,7 @@ from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.policy.outranked_versions import RANKED_KINDS, Ranking
 from ringgossip.protocol.policy.push_plans import plan_for
 from ringgossip.protocol.policy.rescan_queue import RescanQueue
-from ringgossip.protocol.policy.weights import Weighing
+from ringgossip.protocol.policy.weights import MemberWeights
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
 
@@ -70,7 +70,7 @@ class Rules:
         *,
         settings: RuleSettings,
         timing: ReplicaSettings,
-        facts: MemberFacts,
+        facts: MemberMetadata,
         me: PeerId,
         name: str,
         catalog: Catalog,
@@ -117,7 +117,7 @@ class Rules:
         self._grace_ends: dict[PeerId, float] = {}  # for each recently lost member
         self._census: dict[str, Census] = {}  # cached by kind, until any metadata changes
         self._census_alone: dict[str, Census] = {}  # the same, as if this node were in no storage group
-        self.weights = Weighing(members.candidate)
+        self.weights = MemberWeights(members.candidate)
         self.rescans = RescanQueue(timing, now)
 
         # Calls that one of these parts answers alone.
@@ -183,7 +183,7 @@ class Rules:
         """The name of the disk that this node shares with others, or None."""
         return self._facts.storage_group
 
-    def facts(self) -> MemberFacts:
+    def facts(self) -> MemberMetadata:
         """Return the metadata to advertise, including the kinds that we refuse and want."""
         me = self.myself()
         kinds = kinds_of(self._facts.abilities)
@@ -211,7 +211,7 @@ class Rules:
             words.add(CROWDED)
         return words
 
-    def change_facts(self, facts: MemberFacts) -> None:
+    def change_metadata(self, facts: MemberMetadata) -> None:
         """Update this node's facts, except disk usage. Call `facts()` for the metadata to advertise."""
         # A caller may pass a modified result of `facts`, whose words for `keep:` would then never go.
         abilities = frozenset(word for word in facts.abilities if not word.startswith(_KEEP_WORDS))
@@ -260,7 +260,7 @@ class Rules:
     def _update_disk_stopped(self) -> None:
         self._disk_stopped = disk_stops(self._disk_stopped, self.disk, self.settings.disk)
 
-    def _report_changes(self, before: MemberFacts) -> Out:
+    def _report_changes(self, before: MemberMetadata) -> Out:
         """Emit an event for each kind that we now refuse, accept again, or refuse for another reason."""
         old_codes = dict(before.refuses)
         new_codes = dict(self.facts().refuses)
@@ -268,7 +268,7 @@ class Rules:
         for kind in self.kinds:
             if old_codes.get(kind) != new_codes.get(kind):
                 verdict = may_receive(self.myself(), kind, self.settings.disk)
-                reason = verdict.sentence if isinstance(verdict, No) else ""
+                reason = verdict.sentence if isinstance(verdict, Refusal) else ""
                 out.append(Emit(ReceivingChanged(kind, new_codes.get(kind, ""), reason)))
         return out
 
@@ -444,7 +444,7 @@ class Rules:
         return min(self._grace_ends.values())
 
 
-def _with_disk(facts: MemberFacts, disk: DiskUse | None) -> MemberFacts:
+def _with_disk(facts: MemberMetadata, disk: DiskUse | None) -> MemberMetadata:
     if disk is None:
         return replace(facts, disk_used=None, disk_free=None)
     return replace(facts, disk_used=round(disk.share, 2), disk_free=disk.free)

@@ -11,19 +11,19 @@ from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
-    No,
+    Refusal,
     may_push,
     may_receive,
 )
 from ringgossip.protocol.policy.push_plans import is_pushed, push_targets
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.weighted_sampling import Turns
+from ringgossip.protocol.policy.weighted_sampling import FairSampler
 
 _MAX_POOL = 64  # gossip partners are drawn by weight from at most this many members
 _RANDOM_BITS = 24  # drawn for each step of a shuffle
 
 
-class Spreading:
+class TargetSelection:
     """Draws targets and partners, and remembers whose turn it is. `choose` overrides the partners."""
 
     def __init__(
@@ -43,8 +43,8 @@ class Spreading:
         self._alive = alive
         self._rng = rng
         self._choose = choose
-        self._push_turns: Turns[PeerId] = Turns()
-        self._partner_turns: Turns[PeerId] = Turns()
+        self._push_sampler: FairSampler[PeerId] = FairSampler()
+        self._partner_sampler: FairSampler[PeerId] = FairSampler()
         self._reported_refusals: dict[tuple[PeerId, str], str] = {}  # the last code, by (peer, kind)
 
     def push_targets(self, record: Record, now: float) -> tuple[list[PeerId], Out]:
@@ -64,7 +64,7 @@ class Spreading:
             return self._rules.weights.target_weight(candidate, record, now)
 
         plan = self._rules.plan(record.kind)
-        chosen = push_targets(plan, candidates, weight, self._push_turns, self._rng)
+        chosen = push_targets(plan, candidates, weight, self._push_sampler, self._rng)
         return [candidate.peer for candidate in chosen], out
 
     def forget_gone_members(self) -> None:
@@ -85,7 +85,7 @@ class Spreading:
             if candidate is None or kind not in wanted_kinds(candidate):
                 continue
             verdict = may_receive(candidate, kind)
-            if not isinstance(verdict, No):
+            if not isinstance(verdict, Refusal):
                 self._reported_refusals[peer, kind] = ""  # Its next refusal is reported again.
                 continue
             if verdict.code != self._reported_refusals.get((peer, kind), ""):
@@ -115,7 +115,7 @@ class Spreading:
         are_weights_equal = len(set(weights.values())) <= 1
         if are_weights_equal:
             return others[:count]
-        return self._partner_turns.draw(weights, count, self._rng)
+        return self._partner_sampler.draw(weights, count, self._rng)
 
     def _partners_chosen_by(self, choose: Choose, others: list[PeerId], count: int) -> list[PeerId]:
         """Return the partners that `choose` selects from the names of the other members."""

@@ -1,7 +1,7 @@
 """Draw peers with probability proportional to their weights, without starving any.
 
-With weights alone, a light peer among heavy ones could wait without bound. `Turns` therefore puts a peer
-first that has been skipped for too long.
+With weights alone, a light peer among heavy ones could wait without bound. `FairSampler` therefore puts a
+peer first that has been skipped for too long.
 
 Source: sampling uses exponential races, which equal successive draws without replacement (Efraimidis and
 Spirakis 2006, "Weighted random sampling with a reservoir").
@@ -36,7 +36,7 @@ def sample(weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[
     return nsmallest(count, finish_times, key=lambda key: finish_times[key])
 
 
-class Turns(Generic[Key]):
+class FairSampler(Generic[Key]):
     """Repeated weighted sampling that tracks how long each key has waited, to prevent starvation."""
 
     def __init__(self) -> None:

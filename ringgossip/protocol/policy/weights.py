@@ -1,8 +1,8 @@
 """Score peers: as holders of copies, as push targets, and by how urgently their data must be copied.
 
 Being ephemeral raises a peer's `drain_urgency`, and lowers its `holder_worth`. Each score keeps its
-components, so that `explain` can name the deciding factor. `Weighing` adds the time since we last exchanged
-data with each member.
+components, so that `explain` can name the deciding factor. `MemberWeights` adds the time since we last
+exchanged data with each member.
 """
 
 from collections.abc import Callable, Iterable
@@ -136,7 +136,7 @@ def risk_sort_key(copies: int, quality: float | None, age: float) -> tuple[int, 
     return copies, -quality, -age
 
 
-class Weighing:
+class MemberWeights:
     """Computes the weights of known members, and caches those needed for every message."""
 
     def __init__(self, candidate: Callable[[PeerId], Candidate | None]) -> None:

@@ -123,7 +123,7 @@ class SyncProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class Short:
+class UnderReplicated:
     """An under-replicated artifact of ours. `copies` counts other peers; `age` is in seconds."""
 
     artifact: str
@@ -139,7 +139,7 @@ class DrainReport:
     """The result of a drain: how many artifacts reached their copy target, and which did not."""
 
     copied: int
-    below: tuple[Short, ...]
+    below: tuple[UnderReplicated, ...]
     duration: float
     not_covered: tuple[str, ...] = ()  # versions that need no copies, and that no staying member holds
 

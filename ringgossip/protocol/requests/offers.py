@@ -19,7 +19,7 @@ from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
@@ -111,7 +111,7 @@ class Fetching:
             return "quota"
         verdict = self._wants.verdict_for(peer, record, asked=True)
         # A member that is down is reported as unreachable, not as refusing.
-        if not isinstance(verdict, No) or peer not in self._membership.alive():
+        if not isinstance(verdict, Refusal) or peer not in self._membership.alive():
             return ""
         if (
             verdict.code == "storage_group"
@@ -124,7 +124,7 @@ class Fetching:
     def is_wanted_anyway(self, record: Record) -> bool:
         """Return whether our role and rules want a version for this node's own use, within `keep:`."""
         verdict = self._wants.our_verdict(record)
-        if isinstance(verdict, No) and verdict.code == "storage_group":
+        if isinstance(verdict, Refusal) and verdict.code == "storage_group":
             return self._rules.takes(record)  # It gets here over the shared disk.
         return self._wants.wants_now_or_later(record) and not self._demand.is_backup_copy(record)
 
@@ -257,7 +257,7 @@ class Offers:
             # An automatic offer means that the version is under-replicated, which overrides eviction.
             freed = self._wants.want_despite_keep(record)
             verdict = self._wants.our_verdict(record) and self._transfer.quotas.verdict(record)
-            code = verdict.code if isinstance(verdict, No) else ""
+            code = verdict.code if isinstance(verdict, Refusal) else ""
             out = freed if code else [*freed, *self._transfer.want(record, now)]
         if not code:
             if record.key.hash not in self._offerers and len(self._offerers) >= _MAX_OFFERERS:

@@ -602,12 +602,12 @@ class Signals:
     def _train(self, training: bool, now: float) -> Out:
         """Advertise whether a training run is in progress here, which raises this node's weight."""
         before = self._rules.facts()
-        self._rules.change_facts(replace(before, training=training))
+        self._rules.change_metadata(replace(before, training=training))
         facts = self._rules.facts()
         if facts == before:
             return []
         self._rules.on_members_changed(now)
-        return self._membership.change_facts(facts, now)
+        return self._membership.change_metadata(facts, now)
 
     def _catch_up(self, now: float) -> Out:
         """After a recovery, compare catalogs and pull immediately, skipping any backoff."""

@@ -22,7 +22,7 @@ from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.supply import NO_HOLDER
 from ringgossip.protocol.policy.census import Wanted
-from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
+from ringgossip.protocol.policy.eligibility import Refusal, Verdict, may_receive
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
@@ -52,7 +52,7 @@ class Stall(Enum):
     FAILURE = auto()
 
 
-class _Standing(NamedTuple):
+class _NodeState(NamedTuple):
     """How one node relates to one version."""
 
     peer: PeerId
@@ -82,7 +82,7 @@ class _Obstacles(NamedTuple):
 def _code_and_reason(verdict: Wanted | Verdict) -> tuple[str, str]:
     if isinstance(verdict, Wanted):
         return verdict.why, verdict.sentence
-    if isinstance(verdict, No):
+    if isinstance(verdict, Refusal):
         return verdict.code, verdict.sentence
     return "", ""
 
@@ -151,7 +151,7 @@ class Explainer:
         ended = self._catalog.unlisted(record)
         verdict = self._verdict(record, peer)
         code, reason = _code_and_reason(verdict)
-        standing = _Standing(
+        node_state = _NodeState(
             peer=peer,
             name=candidate.name,
             is_held=peer in holders,
@@ -159,16 +159,16 @@ class Explainer:
             reason=reason,
             gone=self._gone(peer),
         )
-        obstacles = self._obstacles(record, standing, now)
+        obstacles = self._obstacles(record, node_state, now)
         if ended:
             sentences = _about_ended(record, ended, reason)
         else:
-            sentences = self._about_node(record, standing, obstacles, now)
-            sentences += self._about_copies(record, standing, obstacles, holders)
+            sentences = self._about_node(record, node_state, obstacles, now)
+            sentences += self._about_copies(record, node_state, obstacles, holders)
             sentences.append(
                 self._absent_holders.explanation(self._placement.current_version(record) or record, now)
             )
-            sentences += self._about_sending(standing, obstacles)
+            sentences += self._about_sending(node_state, obstacles)
         visible = self._versions.visible(key) if is_local else None
         claims = Claim.NONE if visible is None else self._guard.claims(visible, now)
         sentences += self._about_claims(key, now) if is_local else []
@@ -183,58 +183,58 @@ class Explainer:
             record.key.text,
             candidate.name,
             "origin" if is_origin and not ended else code,
-            standing.is_wanted,
-            standing.is_held,
+            node_state.is_wanted,
+            node_state.is_held,
             tuple(sorted(names)),
             0 if ended else self._rules.settings.copies_of(record.kind),
             self._rules.plan(record.kind).name if record.origin == self._rules.myself().name else "",
             push_weight(candidate).value,
-            urgency[1].value if urgency is not None and standing.is_coming else None,
+            urgency[1].value if urgency is not None and node_state.is_coming else None,
             None if is_local else self._rules.bandwidth_limit_of(peer).rate,
             obstacles.first(),
             " ".join(filter(None, sentences)),
             tuple(map(public_name, claims)),
         )
 
-    def _obstacles(self, record: Record, standing: _Standing, now: float) -> _Obstacles:
-        if standing.is_held:
+    def _obstacles(self, record: Record, node_state: _NodeState, now: float) -> _Obstacles:
+        if node_state.is_held:
             return _Obstacles()
         absent = self._all_gone(record)
-        if standing.peer == self._me:
+        if node_state.peer == self._me:
             return _Obstacles(absent=absent, breaker=self._held_back(record, now))
-        if standing.is_coming and self._inventory.holds(record):
+        if node_state.is_coming and self._inventory.holds(record):
             return _Obstacles(absent=absent, budget=self._serving.account.spent_until())
         return _Obstacles(absent=absent)
 
     def _about_node(
-        self, record: Record, standing: _Standing, obstacles: _Obstacles, now: float
+        self, record: Record, node_state: _NodeState, obstacles: _Obstacles, now: float
     ) -> list[str]:
         """Say whether the node has the version, or why not."""
-        name = standing.name
+        name = node_state.name
         if name != record.origin:
-            reason = _of_the_node(standing.reason, name)
+            reason = _of_the_node(node_state.reason, name)
             state = self._state(
-                record, standing.peer, reason, standing.is_held, standing.is_wanted, obstacles.absent
+                record, node_state.peer, reason, node_state.is_held, node_state.is_wanted, obstacles.absent
             )
-        elif standing.is_held:
+        elif node_state.is_held:
             state = f"{name} published it."
         else:
             state = f"{name} published it, but no copy there is known here."
         sentences = [state]
-        if standing.gone and standing.is_held:
-            sentences.append(f"But {name} is gone ({standing.gone}): its copy is unavailable.")
-        if standing.peer == self._me and not obstacles.absent:
+        if node_state.gone and node_state.is_held:
+            sentences.append(f"But {name} is gone ({node_state.gone}): its copy is unavailable.")
+        if node_state.peer == self._me and not obstacles.absent:
             sentences.append(self._transfer.progress.progress_of(record.key, now))
         return [*sentences, obstacles.breaker]
 
     def _about_copies(
-        self, record: Record, standing: _Standing, obstacles: _Obstacles, holders: list[PeerId]
+        self, record: Record, node_state: _NodeState, obstacles: _Obstacles, holders: list[PeerId]
     ) -> list[str]:
         """Say where else the version is, and whether that is enough."""
         on_nodes = self._confirmed(record, self._placement.live_peers(holders))
         in_bucket = int(self._placement.bucket.has_exactly(record))
         return [
-            obstacles.absent or self._other_holders(record, holders, standing.peer),
+            obstacles.absent or self._other_holders(record, holders, node_state.peer),
             self._in_bucket(record),
             self._survivor(record),
             _copies(record.origin, on_nodes + in_bucket, self._rules.settings.copies_of(record.kind)),
@@ -247,23 +247,23 @@ class Explainer:
         more = len(held) - _MAX_EXPLAINED
         return sentences + ([f"It also holds {count_text(more, 'older version')}."] if more > 0 else [])
 
-    def _about_sending(self, standing: _Standing, obstacles: _Obstacles) -> list[str]:
+    def _about_sending(self, node_state: _NodeState, obstacles: _Obstacles) -> list[str]:
         """Say what limits our sending to another node."""
-        if standing.peer == self._me or standing.gone:
+        if node_state.peer == self._me or node_state.gone:
             return []
         sentences = []
         if obstacles.budget:
             sentences.append(f"This node sends it only if it is asked for as critical: {obstacles.budget}.")
-        elif standing.is_held or standing.is_wanted:
-            sentences.append(self._limit(standing.peer, standing.name))
-        if standing.is_coming and not obstacles.absent:
-            sentences.append(f"For the progress, ask {standing.name} itself.")
+        elif node_state.is_held or node_state.is_wanted:
+            sentences.append(self._limit(node_state.peer, node_state.name))
+        if node_state.is_coming and not obstacles.absent:
+            sentences.append(f"For the progress, ask {node_state.name} itself.")
         return sentences
 
     def why_not_here(self, record: Record, now: float) -> str:
         """Return a short reason why an awaited version has not arrived, or its progress."""
         verdict = self._verdict(record, self._me)
-        if isinstance(verdict, No):
+        if isinstance(verdict, Refusal):
             return f"{self._name_of(self._me)} does not take it: {verdict.sentence}"
         said = (
             self._all_gone(record)
@@ -334,16 +334,16 @@ class Explainer:
         if peer != self._me:
             return self._wants.verdict_for(peer, record)
         verdict = self._wants.our_verdict(record)
-        on_request = isinstance(verdict, No) and verdict.code in ("not_wanted", "evicted")
+        on_request = isinstance(verdict, Refusal) and verdict.code in ("not_wanted", "evicted")
         if (verdict or on_request) and not (fits := self._transfer.quotas.verdict(record)):
             return fits
         if verdict and self._demand.is_requested(record):
             # Prefer a standing rule as the reason: it still applies after the request is fulfilled.
             return self._wants.verdict_for(peer, record) or verdict
-        if isinstance(verdict, No):
+        if isinstance(verdict, Refusal):
             # Our metadata has only the code; our settings and disk give the actual numbers.
             precise = may_receive(rules.myself(), record.kind, rules.settings.disk)
-            if isinstance(precise, No) and precise.code == verdict.code:
+            if isinstance(precise, Refusal) and precise.code == verdict.code:
                 return precise
         return verdict
 

@@ -9,7 +9,7 @@ from itertools import starmap
 
 from ringgossip import problems
 from ringgossip._base.text import bytes_text, count_text, estimate_text, names_text
-from ringgossip.identity.member import MemberFacts, MemberState
+from ringgossip.identity.member import MemberMetadata, MemberState
 from ringgossip.problems import NOTE, Problem, problem, urgency
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.membership.node_metadata import JOINED
@@ -47,7 +47,7 @@ class NodeView:
 
     name: str
     state: MemberState
-    facts: MemberFacts = field(default=MemberFacts(()), repr=False)
+    facts: MemberMetadata = field(default=MemberMetadata(()), repr=False)
     reported: bool = False
     # Why there is no report: `far` (not polled), or empty (no reply).
     silence: str = ""

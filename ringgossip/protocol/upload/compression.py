@@ -65,7 +65,7 @@ class _Gain:
 
 
 @dataclass(slots=True)
-class Line:
+class SendRate:
     """Measures the send rate of the link to one peer, as far as `is_slow` needs it."""
 
     meter: RateMeter = field(default_factory=lambda: RateMeter(_SAMPLE_SECONDS, sample_amount=_SAMPLE))

@@ -35,7 +35,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, RandomSource
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.download_order import share_of
-from ringgossip.protocol.upload.compression import Line
+from ringgossip.protocol.upload.compression import SendRate
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
 from ringgossip.protocol.upload.link_speed import LinkSpeed
 
@@ -120,7 +120,9 @@ class Requester:
     last_length: int = 0  # of that chunk
     # The roots that it is downloading, and of which it wants us to announce new chunks. An ordered set.
     interests: dict[bytes, None] = field(default_factory=dict)
-    line: Line = field(default_factory=Line)  # its link's measured send rate; a slow link gets compression
+    line: SendRate = field(
+        default_factory=SendRate
+    )  # its link's measured send rate; a slow link gets compression
     speed: LinkSpeed = field(default_factory=LinkSpeed)
     measured_at: float = 0.0  # the end of the last wait reported to `speed`
     # Its rate including pauses, for status displays.

@@ -17,7 +17,7 @@ _STORING_SECONDS = 40.0  # without faults, a node stores in the bucket what it k
 
 
 @dataclass(slots=True)
-class Shown:
+class VisibleState:
     """What a running node shows its user."""
 
     counting: Mapping[str, Record | None]  # the version that counts for each name of a model
@@ -71,7 +71,7 @@ class Outcome:
             if one.origin != ended.origin and one.attrs.cutoff > ended.attrs.position
         )
 
-    def violations(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
+    def violations(self, shown: Mapping[str, VisibleState]) -> Iterator[Violation]:
         """Yield what is wrong now. `shown` has an entry for each running node."""
         for here in self._running():
             yield from self._counting(here, shown[here.name])
@@ -83,7 +83,7 @@ class Outcome:
         yield from self._games(shown)
         yield from self.keepers.violations()
 
-    def _counting(self, here: Machine, shown: Shown) -> Iterator[Violation]:
+    def _counting(self, here: Machine, shown: VisibleState) -> Iterator[Violation]:
         oracle, ledger = self._oracle, self._ledger
         held = [one for machine in oracle.machines.values() for one in machine.held]
         for name, counting in shown.counting.items() if "models" in here.reads else ():
@@ -137,7 +137,7 @@ class Outcome:
                 detail = f"{here.name} lists {label(newest)}"
                 yield Violation("space_returns", "`newest` leaves too many names", detail)
 
-    def _lost(self, here: Machine, shown: Shown) -> Iterator[Violation]:
+    def _lost(self, here: Machine, shown: VisibleState) -> Iterator[Violation]:
         """Check that nothing is listed as lost whose content a running node holds under that name."""
         held = {(copy.key, copy.root) for machine in self._running() for copy in machine.held}
         for record in shown.lost:
@@ -203,7 +203,7 @@ class Outcome:
         )
         return max(counts, default=0) if rule.authors == "all" else 0
 
-    def _space(self, here: Machine, shown: Shown) -> Iterator[Violation]:
+    def _space(self, here: Machine, shown: VisibleState) -> Iterator[Violation]:
         oracle, ledger = self._oracle, self._ledger
         counted: Counter[str] = Counter()  # toward `keep:`
         for key in dict.fromkeys(record.key for record in here.held):
@@ -318,7 +318,7 @@ class Outcome:
                 if sum(ledger.covers(one.held, record) for one in stores) < wanted:
                     yield Violation("epochs_kept", "an offloaded file has too few copies", label(record))
 
-    def _games(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
+    def _games(self, shown: Mapping[str, VisibleState]) -> Iterator[Violation]:
         """Check that games which a running node has are copied, also those of earlier epochs."""
         ledger, running = self._ledger, self._running()
         eligible = [

@@ -246,7 +246,7 @@ def change(world: World, index: int, task: tasks.Change) -> None:
     )
     world.kernel.note(index, VERB, 0, "change")
     if node.core is not None:
-        node.give(VERB, 0, node.core.change_facts, world.facts_of(index))
+        node.give(VERB, 0, node.core.change_metadata, world.metadata_of(index))
         node.give(VERB, 0, node.core.change_rules, rules)
 
 

@@ -37,7 +37,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.links.breakers import Breakers
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
@@ -88,7 +88,7 @@ class _Peer:
         rules = Rules(
             settings=RuleSettings(),
             timing=ReplicaSettings(),
-            facts=MemberFacts(()),
+            facts=MemberMetadata(()),
             me=self.id,
             name="",
             catalog=catalog,

@@ -18,9 +18,9 @@ from typing import Any
 from ringgossip.events import PeerSuspected
 from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER, Effect, Notice, Send
-from ringgossip.protocol.membership.member_table import SUSPECT, standing_of
+from ringgossip.protocol.membership.member_table import SUSPECT, entry_of
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, read_meta
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.simulation.kernel import derive
 from ringgossip.simulation.members import MembersWorld
@@ -180,7 +180,7 @@ class Contacts:
             Membership(
                 cluster=_CLUSTER,
                 signer=signer,
-                facts=MemberFacts((address,)),
+                facts=MemberMetadata((address,)),
                 seeds=(),
                 boot=_BOOT,
                 nonce=number.to_bytes(8, "big"),
@@ -215,7 +215,7 @@ class Contacts:
         self._source = number
         meta = self._metas[number]
         stranger = self._metas[number - 1]
-        accusation = Gossip(standing_of(meta, 0, SUSPECT).pack(), (), ())
+        accusation = Gossip(entry_of(meta, 0, SUSPECT).pack(), (), ())
         nowhere = Address("192.0.2.1", 1)
         self._deliver(number, self._machines[number].receive(accusation, stranger.peer, nowhere, 0.0))
 

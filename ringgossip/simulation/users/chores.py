@@ -8,7 +8,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
-from ringgossip.simulation.oracle.outcome import Shown
+from ringgossip.simulation.oracle.outcome import VisibleState
 from ringgossip.simulation.users.delivery_folder import DeliveryFolder
 from ringgossip.simulation.users.files import Name
 from ringgossip.simulation.users.shared_folder import SharedFolder
@@ -140,13 +140,13 @@ class Chores:
                 self._missing[record] = now
                 node.give(VERB, 0, core.source_deleted, record)
 
-    def shown(self) -> Shown:
+    def shown(self) -> VisibleState:
         """Return what the running peer shows its user."""
         core, spec = self._node.core, self._world.specs[self._node.index]
         assert core is not None
         names = dict.fromkeys(record.name for record in core.query.with_archived("models"))
         codes = {one.code for one in core.query.problems(self._node.clock())}
-        return Shown(
+        return VisibleState(
             {name: core.query.winning_version_at(Slot("models", "", name)) for name in names},
             self.collected if spec.rules.collects else None,
             explains_expiry="expiry_blocked" in codes,

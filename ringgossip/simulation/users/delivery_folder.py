@@ -10,7 +10,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import Content, Entries, Entry, may_append
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
@@ -104,7 +104,7 @@ class DeliveryFolder:
         rule, before = planner.begin(slot), planner.entry(slot)
         assert rule is not None
         decision = planner.decide(slot, rule, now)
-        if decision is Otherwise.REMOVE:
+        if decision is WhenMissing.REMOVE:
             planner.entries.forget(slot.path)
             if slot in self.files:
                 self._witness.undelivered(self._node, self.files.pop(slot))

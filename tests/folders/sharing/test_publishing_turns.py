@@ -6,11 +6,11 @@ import pytest
 
 from ringgossip.filters import Filter, with_filters
 from ringgossip.folders.sharing.turns import QUIET_SECONDS, Turn
-from ringgossip.identity.member import MemberFacts
+from ringgossip.identity.member import MemberMetadata
 
 
 def member(name, role="training", boot=5, judging="games", is_live=True, filters=()):
-    facts = MemberFacts((), role=role, abilities=with_filters(frozenset({f"judging:{judging}"}), filters))
+    facts = MemberMetadata((), role=role, abilities=with_filters(frozenset({f"judging:{judging}"}), filters))
     return SimpleNamespace(name=name, boot=boot, facts=facts, is_live=is_live)
 
 

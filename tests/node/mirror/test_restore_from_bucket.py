@@ -13,7 +13,7 @@ from ringgossip.bucket.backend import BucketError
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.errors import TimedOut
 from ringgossip.protocol.bucket.fetches import Fetches
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Upload
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Upload
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.core import UseBucket
 from tests.helpers.mirrors.joint_job import READER, models
@@ -75,7 +75,7 @@ class Line:
         engine = self._writer.peer._engine
         begun, self.stuck = self.stuck, []
         for effect in begun:
-            failure = Failed(Culprit.BUCKET, "it is down")
+            failure = Failed(FailureSource.BUCKET, "it is down")
             engine.perform(engine.core.bucket_done(effect.ticket, failure, trio.current_time()))
 
 

@@ -16,7 +16,7 @@ from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, 
 from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.core import UseBucket
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import WaitRequest
@@ -569,7 +569,7 @@ def test_delivery_waits_until_the_first_read_has_the_name() -> None:
     world.start(1)
     world.run(15.0)
     delivery = partial(core(world, 1).query.delivery, Slot("models", "", "best.pt"), None)
-    assert delivery(world.now) is Otherwise.LATER
+    assert delivery(world.now) is WhenMissing.LATER
     world.run(200.0)
     assert delivery(world.now) == record
 

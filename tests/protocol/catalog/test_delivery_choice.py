@@ -10,7 +10,7 @@ from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
 from ringgossip.content.pointers import KEPT_VERSIONS, Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
@@ -34,7 +34,7 @@ def publish(world: World, index: int, name: str = "best", size: int = 100 * KB) 
     world.run(3.0)
 
 
-def chosen(world: World, entry: Entry | None = None) -> Record | Otherwise:
+def chosen(world: World, entry: Entry | None = None) -> Record | WhenMissing:
     return core(world, READER).query.delivery(SLOT, entry)
 
 
@@ -48,7 +48,7 @@ def test_older_author_is_used_only_once_the_newer_one_is_lost() -> None:
     publish(world, 1)
     older = chosen(world)
     publish(world, 0, size=50_000 * KB)
-    assert chosen(world) is chosen(world, delivered(older)) is Otherwise.LEAVE
+    assert chosen(world) is chosen(world, delivered(older)) is WhenMissing.LEAVE
     world.crash(0)
     assert world.run_until(lambda: chosen(world) == older, 200.0) is not None
 
@@ -59,7 +59,7 @@ def test_inbox_skips_taken_content_and_gets_new_content() -> None:
     first, query = chosen(world), core(world, READER).query
     entry = Entry.of(first)._replace(taken=(first.root.hex(),))
     assert query.delivery(SLOT, entry) == first
-    assert query.delivery(SLOT, entry, once=True) is Otherwise.LEAVE
+    assert query.delivery(SLOT, entry, once=True) is WhenMissing.LEAVE
     publish(world, 1, size=200 * KB)
     assert query.delivery(SLOT, entry, once=True).origin == "n1"
 
@@ -122,7 +122,7 @@ def test_version_hidden_by_an_expiry_is_not_delivered_while_its_successor_arrive
         publish(world, author, name)
     world.run(200.0)
     publish(world, 1, size=50_000 * KB)
-    assert chosen(world) is Otherwise.LEAVE
+    assert chosen(world) is WhenMissing.LEAVE
     world.run(200.0)
     assert (chosen(world).origin, chosen(world).size) == ("n1", 50_000 * KB)
 
@@ -133,22 +133,22 @@ def test_eviction_removes_a_link_and_keeps_a_copy() -> None:
     record = chosen(world)
     publish(world, 0, "other")
     world.run(200.0)
-    assert chosen(world, delivered(record)) is Otherwise.LEAVE
-    assert chosen(world, delivered(record, link=True)) is Otherwise.REMOVE
+    assert chosen(world, delivered(record)) is WhenMissing.LEAVE
+    assert chosen(world, delivered(record, link=True)) is WhenMissing.REMOVE
 
 
 def test_copy_that_outlived_its_replica_is_not_replaced_by_a_fallback() -> None:
     world = cluster()
     publish(world, 0)
     record = chosen(world)
-    assert chosen(world, delivered(record)._replace(sequence=2)) is Otherwise.LEAVE
+    assert chosen(world, delivered(record)._replace(sequence=2)) is WhenMissing.LEAVE
 
 
 def test_expiry_removes_a_file_unless_it_is_pinned_here() -> None:
     world = cluster(replace(USUAL, retention=(RetentionRule(kind="models", seconds=100),)))
     publish(world, 0)
     entry, key = delivered(chosen(world)), ArtifactKey("models", "n0", "best")
-    for pinned, outcome in ((True, Otherwise.LEAVE), (False, Otherwise.REMOVE)):
+    for pinned, outcome in ((True, WhenMissing.LEAVE), (False, WhenMissing.REMOVE)):
         give_input(world.nodes[READER], core(world, READER).pin, ticket=0, key=key, pinned=pinned)
         world.run(200.0)
         assert chosen(world, entry) is outcome
@@ -171,10 +171,10 @@ def test_newest_pointer_whose_target_is_there_is_delivered() -> None:
     world = cluster(KEEPING)
     targets = [point(world, f"step-{step}", step * 100 * KB) for step in (1, 2, 3)]
     delivery = partial(core(world, READER).query.delivery, Slot("models", "", "latest"))
-    assert delivery(None, is_there=lambda _: False) is Otherwise.LEAVE
+    assert delivery(None, is_there=lambda _: False) is WhenMissing.LEAVE
     second = delivery(None, is_there=targets[:2].__contains__)
     assert target_of(second) == targets[1]
-    assert delivery(delivered(second), is_there=targets[:1].__contains__) is Otherwise.LEAVE
+    assert delivery(delivered(second), is_there=targets[:1].__contains__) is WhenMissing.LEAVE
     assert target_of(delivery(delivered(second))) == targets[2]
 
 
@@ -185,7 +185,7 @@ def test_overwritten_target_waits_for_its_own_pointer() -> None:
     pointers = [query.latest("models", "latest")]
     assert query.delivery(SLOT, entry, pointers=pointers).sequence == 1
     publish(world, 0, size=200 * KB)
-    assert query.delivery(SLOT, entry, pointers=pointers) is Otherwise.HELD
+    assert query.delivery(SLOT, entry, pointers=pointers) is WhenMissing.HELD
     point(world, "best", 300 * KB)
     assert query.delivery(SLOT, entry, pointers=pointers).sequence == 3
 
@@ -198,7 +198,7 @@ def test_evicted_pointer_still_keeps_its_target() -> None:
     publish(world, 0, size=200 * KB)
     world.run(200.0)
     assert query.visible(pointer.key) is None
-    assert query.delivery(SLOT, entry, pointers=[pointer]) is Otherwise.HELD
+    assert query.delivery(SLOT, entry, pointers=[pointer]) is WhenMissing.HELD
     world.withdraw(0, "models", "latest")
     world.run(3.0)
     assert query.delivery(SLOT, entry, pointers=[pointer]).sequence == 2
@@ -210,8 +210,8 @@ def test_pointer_keeps_an_expired_target_unless_that_is_a_link() -> None:
     query, record = core(world, READER).query, chosen(world)
     pointers = [query.latest("models", "latest")]
     world.run(200.0)
-    assert query.delivery(SLOT, delivered(record), pointers=pointers) is Otherwise.HELD
-    assert query.delivery(SLOT, delivered(record, link=True), pointers=pointers) is Otherwise.REMOVE
+    assert query.delivery(SLOT, delivered(record), pointers=pointers) is WhenMissing.HELD
+    assert query.delivery(SLOT, delivered(record, link=True), pointers=pointers) is WhenMissing.REMOVE
 
 
 @pytest.mark.parametrize(("author", "metadata"), [(1, {}), (0, {ROLLBACK_OF: "n0@1"})])
@@ -231,7 +231,7 @@ def test_taken_pointer_does_not_stand_in_for_one_that_waits() -> None:
     slot = Slot("models", "", "latest")
     delivery = partial(core(world, READER).query.delivery, slot, once=True, is_there=there.__contains__)
     first = delivery(None)
-    assert delivery(Entry.of(first)._replace(taken=(taken_mark(first),))) is Otherwise.LEAVE
+    assert delivery(Entry.of(first)._replace(taken=(taken_mark(first),))) is WhenMissing.LEAVE
 
 
 def test_target_must_be_in_the_pointers_folder_or_else_in_each_that_gets_it() -> None:

@@ -14,7 +14,7 @@ from ringgossip.events import (
 )
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from tests.helpers.cores import KB, core, give_input, holders, long_world_of, sync, told, wanting_of
@@ -61,7 +61,7 @@ def test_withdrawal_unlists_everywhere_and_keeps_files() -> None:
         [shown] = core(world, index).query.artifacts(unlisted=True)
         assert (shown.unlisted, shown.record.sequence) == ("withdrawn", 2)
         verdict = wanting_of(core(world, index), KEY, f"n{index}")
-        assert isinstance(verdict, No) and verdict.code == "withdrawn"
+        assert isinstance(verdict, Refusal) and verdict.code == "withdrawn"
         assert "its origin withdrew it" in core(world, index).query.explain(KEY, "n0", 0.0).sentence
     assert files(world) == before
     world.crash(1)
@@ -192,7 +192,7 @@ def test_retirement_unlists_the_nodes_artifacts_and_keeps_files() -> None:
         assert listed(world, index) == ["models/n1/other.pth"]
         assert [event.name for event in told(world, index, NodeRetired)] == ["n0"]
         verdict = wanting_of(core(world, index), KEY, f"n{index}")
-        assert isinstance(verdict, No) and verdict.code == "retired"
+        assert isinstance(verdict, Refusal) and verdict.code == "retired"
         assert all(
             "n0" not in short.artifact for short in core(world, index).machines.repair.under_replicated(0.0)
         )

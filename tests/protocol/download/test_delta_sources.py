@@ -23,12 +23,12 @@ def share_of_trainer(*, ratio: float = 0.02, ticks_per_delta: int = 2, silent_fr
     puller.want(Origin().record(NEW), TRAINER, PLAYER)
 
     def answer(source, length: int) -> None:
-        bodies, asks = puller.transfer.bodies, puller.transfer.scheduler.sources[source].asks.values()
-        if ask := next((ask for ask in asks if ask.waiting), None):
-            index = next(iter(ask.waiting))
-            verdict, *_ = puller.see(bodies.body_arrives(source, ask.request, index, length, puller.now))
+        bodies, requests = puller.transfer.bodies, puller.transfer.scheduler.sources[source].requests.values()
+        if pending := next((pending for pending in requests if pending.waiting), None):
+            index = next(iter(pending.waiting))
+            verdict, *_ = puller.see(bodies.body_arrives(source, pending.request, index, length, puller.now))
             assert isinstance(verdict, AcceptBody)
-            puller.see(bodies.chunk_stored(source, ask.request, NEW.root, index, length, puller.now))
+            puller.see(bodies.chunk_stored(source, pending.request, NEW.root, index, length, puller.now))
             sent[source] += 1
 
     for tick in range(3 * CHUNKS):

@@ -112,12 +112,12 @@ def test_chunk_after_two_timeouts_is_accepted_and_cancels_duplicates() -> None:
         puller.now += 5.0
         puller.see(puller.transfer.scheduler.silent(source, puller.now))
         puller.see(puller.transfer.wake(puller.now))
-    assert request in source.asks, "however late, it must not come in vain"
+    assert request in source.requests, "however late, it must not come in vain"
     puller.see(puller.transfer.bodies.chunk_stored(who, request, record.root, index, 65536, puller.now))
     if record not in puller.finished:
         puller.check()
     sources = puller.transfer.scheduler.sources.values()
-    assert all(index not in ask.waiting for each in sources for ask in each.asks.values())
+    assert all(index not in pending.waiting for each in sources for pending in each.requests.values())
 
 
 def test_chunk_stored_since_the_last_scan_is_not_hedged() -> None:
@@ -149,6 +149,6 @@ def test_idle_source_is_considered_for_every_download() -> None:
         puller.known[record.root].append(C)
     puller.link(C)
     puller.wake(1.0)
-    [ask] = [send.message for send in puller.sent(GetChunks) if send.to == C]
-    assert isinstance(ask, GetChunks) and ask.root == second.root
+    [pending] = [send.message for send in puller.sent(GetChunks) if send.to == C]
+    assert isinstance(pending, GetChunks) and pending.root == second.root
     puller.check()

@@ -3,7 +3,7 @@
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks
-from ringgossip.protocol.download.sources import Ask, ChunkSource
+from ringgossip.protocol.download.sources import ChunkRequest, ChunkSource
 from tests.helpers.artifacts import Origin, manifest_of, peer
 
 COUNT = 20
@@ -18,8 +18,10 @@ def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[ChunkSour
     sources = []
     for number, (when, begun) in enumerate(asked):
         source = ChunkSource(peer(number))
-        source.asked(Ask(number, pull.root, {index: pull.length(index) for index in begun}, when), when)
-        source.asks[number].begun = {index: at for index, at in begun.items() if at < NEVER}
+        source.asked(
+            ChunkRequest(number, pull.root, {index: pull.length(index) for index in begun}, when), when
+        )
+        source.requests[number].begun = {index: at for index, at in begun.items() if at < NEVER}
         pull.take(list(begun))
         sources.append(source)
     return pull, sources

@@ -245,13 +245,13 @@ def test_chunks_arriving_after_a_refusal_are_accepted_and_reason_kept() -> None:
     assert why in puller.transfer.progress.refusals(puller.pull)
     # Later requests are refused entirely, and must not accumulate while the budget stays spent.
     source = puller.transfer.scheduler.sources[A]
-    kept = set(source.asks)
+    kept = set(source.requests)
     for minute in (1, 2, 3):
         before = len(puller.asked())
         puller.wake(60.0 * minute)
         assert len(puller.asked()) > before
         refuse(puller.asked()[before:])
-    assert set(source.asks) == kept
+    assert set(source.requests) == kept
 
 
 def test_chunk_arriving_after_a_refusal_counts_against_the_limit() -> None:
@@ -402,7 +402,7 @@ def test_last_chunks_are_hedged_and_the_slower_request_cancelled() -> None:
     assert puller.deliver(*fast)
     assert puller.finished == [record]
     assert [s.message for s in puller.sent(CancelChunks)] == [CancelChunks(request, (0,))]
-    assert not puller.transfer.scheduler.sources[slow].asks
+    assert not puller.transfer.scheduler.sources[slow].requests
 
 
 def test_cancelled_reply_in_flight_counts_against_the_limit() -> None:
@@ -752,8 +752,8 @@ def run(steps: list[int]) -> Puller:
         who = peers[rng.randrange(4)]
         record = records[rng.randrange(3)]
         sources = puller.transfer.scheduler.sources.values()
-        requests = [(ask.request, ask) for source in sources for ask in source.asks.values()]
-        request, ask = requests[rng.randrange(len(requests))] if requests else (rng.randrange(9), None)
+        requests = [(pending.request, pending) for source in sources for pending in source.requests.values()]
+        request, pending = requests[rng.randrange(len(requests))] if requests else (rng.randrange(9), None)
         index = rng.randrange(32)
         transfer, now = puller.transfer, puller.now
         match rng.randrange(15):
@@ -775,16 +775,18 @@ def run(steps: list[int]) -> Puller:
                 puller.hear(who, NoChunks(request, record.root, (index,) * rng.randrange(2), "no"))
             case 8:
                 puller.see(transfer.unwant(record.key, now)) if rng.random() < 0.2 else None
-            case 9 if ask is not None:
-                puller.see(transfer.bodies.chunk_bad(who, request, ask.root, index % 12, "bad", now))
-            case 10 if ask is not None:
-                puller.see(transfer.bodies.chunk_unstored(who, request, ask.root, index % 12, "full", now))
-            case _ if ask is not None and not ask.pages:
-                giver = next(source.peer for source in sources if request in source.asks)
-                for wanted in [*ask.waiting, *ask.late][: rng.randrange(1, 9)]:
+            case 9 if pending is not None:
+                puller.see(transfer.bodies.chunk_bad(who, request, pending.root, index % 12, "bad", now))
+            case 10 if pending is not None:
+                puller.see(
+                    transfer.bodies.chunk_unstored(who, request, pending.root, index % 12, "full", now)
+                )
+            case _ if pending is not None and not pending.pages:
+                giver = next(source.peer for source in sources if request in source.requests)
+                for wanted in [*pending.waiting, *pending.late][: rng.randrange(1, 9)]:
                     out = puller.see(transfer.bodies.body_arrives(giver, request, wanted, 65536, now))
                     if out and not isinstance(out[0], DiscardBody):
-                        coming.append((giver, request, ask.root, wanted))
+                        coming.append((giver, request, pending.root, wanted))
         while coming and rng.random() < 0.7:
             puller.see(
                 transfer.bodies.chunk_stored(*coming.pop(rng.randrange(len(coming))), 65536, puller.now)

@@ -40,7 +40,7 @@ from ringgossip.protocol.membership.member_table import (
     SUSPECT,
     read_updates,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, read_meta
 from ringgossip.protocol.membership.push_pull import pages
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.wire.messages import (
@@ -500,7 +500,7 @@ def test_seeds_are_dialled_and_tried_again_within_a_second() -> None:
     machine = Membership(
         cluster=CLUSTER,
         signer=FreeSigner(certificate("alice")),
-        facts=MemberFacts((own,)),
+        facts=MemberMetadata((own,)),
         seeds=(seed,),
         boot=1000,
         nonce=b"alice...",
@@ -591,13 +591,13 @@ def test_leaving_node_notifies_all_and_goes_silent() -> None:
 def test_changed_metadata_is_gossiped_with_a_new_version() -> None:
     lab = Lab("bob")
     before = lab.machine.state_digest
-    lab.machine.change_facts(MemberFacts(lab.meta.facts.addresses, training=True), 1.0)
+    lab.machine.change_metadata(MemberMetadata(lab.meta.facts.addresses, training=True), 1.0)
     assert (lab.meta.version, lab.meta.facts.training) == (2, True)
     assert lab.machine.state_digest != before
     out = [e for _, e in lab.run(1.2)]
     assert any(lab.machine.own_meta in message.metas for message in messages(out, Gossip))
     with pytest.raises(UsageError):
-        lab.machine.change_facts(MemberFacts((), role="r" * 2000), 2.0)
+        lab.machine.change_metadata(MemberMetadata((), role="r" * 2000), 2.0)
 
 
 def test_member_views_are_immutable_and_include_self() -> None:

@@ -12,7 +12,7 @@ from ringgossip.protocol.membership.member_table import (
     LEFT,
     STATE_NAMES,
     SUSPECT,
-    Standing,
+    MemberEntry,
     read_updates,
 )
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
@@ -78,7 +78,7 @@ def test_override(before: tuple[int, int], heard: tuple[int, int], overrides: bo
 def test_override_table_is_ordering_by_incarnation_then_state() -> None:
     statements = list(product(range(3), range(4)))
     for (i, a), (j, b) in product(statements, statements):
-        assert Standing(CARD, i, a).is_overridden_by(CARD.boot, j, b) == ((j, b) > (i, a))
+        assert MemberEntry(CARD, i, a).is_overridden_by(CARD.boot, j, b) == ((j, b) > (i, a))
 
 
 @given(

@@ -11,13 +11,19 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.events import PeerProtocolError
 from ringgossip.identity import Address
 from ringgossip.protocol.core import Emit, NeedCertificate
-from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_meta, read_meta
+from ringgossip.protocol.membership.node_metadata import (
+    MAX_BOOT,
+    MemberMetadata,
+    fault_of,
+    make_meta,
+    read_meta,
+)
 from ringgossip.wire.messages import Gossip
 from tests.helpers.facts import Saying
 from tests.helpers.member_network import CLUSTER, FreeSigner, Lab, certificate, metadata_of
 
 SIGNER = FreeSigner(certificate("carol"))
-FACTS = MemberFacts(
+FACTS = MemberMetadata(
     (Address("203.0.113.7", 40123), Address("::1", 7946)),
     "training", True, "vast", "nfs-1", 0.75, True, 15.0, "1.0",
 )  # fmt: skip
@@ -51,7 +57,7 @@ def test_unknown_fields_are_ignored_but_signed() -> None:
 
 
 def test_metadata_without_abilities_keeps_the_original_format() -> None:
-    def fields(facts: MemberFacts) -> list[object]:
+    def fields(facts: MemberMetadata) -> list[object]:
         meta = make_meta(SIGNER, CLUSTER, facts, 17, b"n" * 8, 3)
         assert meta.facts == facts
         return msgpack.unpackb(meta.packed[64:])
@@ -66,9 +72,9 @@ def test_metadata_without_abilities_keeps_the_original_format() -> None:
 def test_oversized_or_invalid_metadata_is_a_usage_error() -> None:
     many = tuple(Address("h" * 250, port) for port in range(5))
     with pytest.raises(UsageError, match="at most 1200"):
-        make_meta(SIGNER, CLUSTER, MemberFacts(many), 1, b"n" * 8, 1)
+        make_meta(SIGNER, CLUSTER, MemberMetadata(many), 1, b"n" * 8, 1)
     with pytest.raises(UsageError, match="refuse"):
-        make_meta(SIGNER, CLUSTER, MemberFacts((), disk_used=1.5), 1, b"n" * 8, 1)
+        make_meta(SIGNER, CLUSTER, MemberMetadata((), disk_used=1.5), 1, b"n" * 8, 1)
 
 
 @pytest.mark.parametrize(
@@ -91,7 +97,9 @@ def test_random_bytes_are_refused(data: bytes) -> None:
 
 
 def test_requested_timeout_is_capped_at_a_minute() -> None:
-    assert make_meta(SIGNER, CLUSTER, MemberFacts((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
+    assert (
+        make_meta(SIGNER, CLUSTER, MemberMetadata((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
+    )
 
 
 def test_forged_metadata_is_ignored_and_reported_once() -> None:

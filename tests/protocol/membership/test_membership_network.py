@@ -22,7 +22,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.member_table import DEAD, LEFT, MAX_INCARNATION, STATE_NAMES
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, read_meta
 from ringgossip.wire.messages import Gossip
 from tests.helpers.member_network import MemberNetwork, Node, update_of
 
@@ -234,7 +234,7 @@ def test_metadata_change_spreads_quickly() -> None:
         net = world(50, seed, watched=False)
         teller = net.nodes[9]
         facts = replace(net.nodes[9].machine.members()[0].facts, addresses=(teller.address,), training=True)
-        net._perform(teller, teller.machine.change_facts(facts, net.now))
+        net._perform(teller, teller.machine.change_metadata(facts, net.now))
 
         def known(net: MemberNetwork = net, peer: PeerId = teller.peer) -> int:
             views = [node.machine.member(peer) for node in net.nodes]
@@ -323,7 +323,7 @@ def test_members_behind_nat_that_only_others_reach_are_not_suspected(loss: float
 def test_stalled_member_with_long_timeout_is_not_lost() -> None:
     net = MemberNetwork(8)
     net.add()
-    net.add(facts=MemberFacts((), patience=15.0))
+    net.add(facts=MemberMetadata((), patience=15.0))
     for _ in range(6):
         net.add()
     net.start_all()
@@ -421,8 +421,8 @@ def test_views_converge_once_faults_stop(seed: int, faults: list[tuple[str, int]
         elif what == "block":
             net.udp_blocked ^= {whom}
         elif what == "facts" and node.up:
-            facts = MemberFacts((node.address,), disk_used=net.rng.random())
-            net._perform(node, node.machine.change_facts(facts, net.now))
+            facts = MemberMetadata((node.address,), disk_used=net.rng.random())
+            net._perform(node, node.machine.change_metadata(facts, net.now))
     net.heal()
     net.loss, net.udp_blocked, net.delay = 0.0, set(), (0.0005, 0.002)
     net.run_until(lambda: net.agreed() and _same_metadata(net), 60.0, step=0.1)

@@ -12,7 +12,7 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster, BroadcastQueue
-from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, MemberTable, standing_of
+from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, MemberTable, entry_of
 from ringgossip.protocol.membership.node_metadata import MAX_META_BYTES
 from ringgossip.protocol.membership.push_pull import DATAGRAM_ROOM, compare, pack_metas, pages
 from ringgossip.protocol.timers import Deadlines
@@ -25,7 +25,7 @@ from tests.helpers.member_network import metadata_of
 def table_of(size: int) -> MemberTable:
     member_table = MemberTable(metadata_of("me"), 5000)
     for number in range(size):
-        member_table.put(standing_of(metadata_of(f"peer-{number}"), 0, ALIVE), 0.0)
+        member_table.put(entry_of(metadata_of(f"peer-{number}"), 0, ALIVE), 0.0)
     return member_table
 
 
@@ -102,7 +102,7 @@ def test_each_member_is_probed_once_per_round_including_newcomers() -> None:
     before = set(member_table.others())
     [member_table.next_target(rng) for _ in range(5)]
     for number in range(30):
-        member_table.put(standing_of(metadata_of(f"new-{number}"), 0, ALIVE), 1.0)
+        member_table.put(entry_of(metadata_of(f"new-{number}"), 0, ALIVE), 1.0)
     rest = [member_table.next_target(rng) for _ in range(45)]
     assert len(set(rest)) == 45
     new = [place for place, key in enumerate(rest) if key not in before]
@@ -114,7 +114,7 @@ def test_bulk_fill_equals_adding_members_one_by_one() -> None:
     filled, met = MemberTable(metas[0], 5000), MemberTable(metas[0], 5000)
     filled.fill(metas)
     for meta in metas:
-        met.put(standing_of(meta, 0, ALIVE), 0.0)
+        met.put(entry_of(meta, 0, ALIVE), 0.0)
     assert (filled.by_key, filled.names, filled.digest, filled.live) == (
         met.by_key, met.names, met.digest, met.live,
     )  # fmt: skip
@@ -125,9 +125,9 @@ def test_bulk_fill_equals_adding_members_one_by_one() -> None:
 def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) -> None:
     rng, member_table = Random(1), MemberTable(metadata_of("me"), 5000)
     for at, (number, state) in enumerate(changes):
-        member_table.put(standing_of(metadata_of(f"peer-{number}"), at, state), float(at))
+        member_table.put(entry_of(metadata_of(f"peer-{number}"), at, state), float(at))
         member_table.next_target(rng)
-        live = [key for key, standing in member_table.by_key.items() if standing.state < DEAD]
+        live = [key for key, entry in member_table.by_key.items() if entry.state < DEAD]
         assert sorted(member_table.others()) == sorted(set(live) - {member_table.me})
         assert member_table.live == len(live)
         digest = 0
@@ -161,13 +161,13 @@ def test_pages_cover_every_key_once_and_fit_into_datagrams() -> None:
 def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: int) -> None:
     mine, yours = table_of(common), table_of(common)
     for number in range(ours):
-        mine.put(standing_of(metadata_of(f"mine-{number}"), 0, ALIVE), 0.0)
+        mine.put(entry_of(metadata_of(f"mine-{number}"), 0, ALIVE), 0.0)
     for number in range(theirs):
-        yours.put(standing_of(metadata_of(f"yours-{number}"), 0, ALIVE), 0.0)
+        yours.put(entry_of(metadata_of(f"yours-{number}"), 0, ALIVE), 0.0)
     better, strangers = [], []
     for page in pages(yours, False):
         found = compare(page, mine)
-        better += [standing.meta.name for standing, _, _ in found.better]
+        better += [entry.meta.name for entry, _, _ in found.better]
         strangers += found.strangers
     assert sorted(better) == sorted(f"mine-{number}" for number in range(ours))
     assert sorted(strangers) == sorted(metadata_of(f"yours-{number}").key for number in range(theirs))
@@ -175,10 +175,10 @@ def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: i
 
 def test_metadata_and_certificates_are_packed_into_datagrams_with_states() -> None:
     found = [
-        (standing_of(metadata_of(f"peer-{n}"), 0, DEAD), metadata_of(f"peer-{n}").packed, b"c" * 270)
+        (entry_of(metadata_of(f"peer-{n}"), 0, DEAD), metadata_of(f"peer-{n}").packed, b"c" * 270)
         for n in range(9)
     ]
-    found.append((standing_of(metadata_of("big"), 0, ALIVE), b"b" * 1100, b"c" * 1000))
+    found.append((entry_of(metadata_of("big"), 0, ALIVE), b"b" * 1100, b"c" * 1000))
     messages = list(pack_metas(found, DATAGRAM_ROOM))
     assert all(len(encode(message)) <= MAX_DATAGRAM_PLAINTEXT for message in messages)
     assert sum(len(message.metas) for message in messages) == 10
@@ -187,7 +187,7 @@ def test_metadata_and_certificates_are_packed_into_datagrams_with_states() -> No
 
 
 def test_oversized_metadata_is_sent_in_its_own_message() -> None:
-    big, small = standing_of(metadata_of("big"), 0, ALIVE), standing_of(metadata_of("small"), 0, ALIVE)
+    big, small = entry_of(metadata_of("big"), 0, ALIVE), entry_of(metadata_of("small"), 0, ALIVE)
     messages = list(pack_metas([(big, b"b" * 1200, b""), (small, b"s" * 100, b"")], DATAGRAM_ROOM))
     assert [message.metas for message in messages] == [(b"b" * 1200,), (b"s" * 100,)]
     assert all(len(encode(message)) <= MAX_PLAINTEXT_BYTES for message in messages)
@@ -197,7 +197,7 @@ def test_oversized_metadata_is_still_gossiped() -> None:
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
     meta = metadata_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
     assert MAX_DATAGRAM_PLAINTEXT < len(meta.packed) <= MAX_META_BYTES
-    broadcaster = Broadcaster(member_table=table_of(3), me=standing_of(metadata_of("me"), 0, ALIVE), factor=3)
+    broadcaster = Broadcaster(member_table=table_of(3), me=entry_of(metadata_of("me"), 0, ALIVE), factor=3)
     broadcaster.introduce(meta, b"c" * 250)
     told = broadcaster.gossip()
     assert told is not None and told.metas == (meta.packed,)

@@ -23,11 +23,11 @@ OLD = "ringgossip 0.5.0"
 def software(monkeypatch: pytest.MonkeyPatch) -> dict[int, str]:
     """What each peer states from its next start on, by index."""
     stated: dict[int, str] = {}
-    facts_of = World.facts_of
+    metadata_of = World.metadata_of
     monkeypatch.setattr(
         World,
-        "facts_of",
-        lambda world, index: replace(facts_of(world, index), software=stated.get(index, "")),
+        "metadata_of",
+        lambda world, index: replace(metadata_of(world, index), software=stated.get(index, "")),
     )
     return stated
 

@@ -50,9 +50,9 @@ def test_killed_peers_meet_again_without_their_seed() -> None:
 
 def test_member_that_starts_before_its_network_keeps_its_remembered_address() -> None:
     world = formed(2)
-    node, real = world.nodes[1], world.facts_of(1).addresses
-    offline = replace(world.facts_of(1), addresses=(Address("127.0.0.1", 7946),))
-    give_input(node, node.core.change_facts, offline)
+    node, real = world.nodes[1], world.metadata_of(1).addresses
+    offline = replace(world.metadata_of(1), addresses=(Address("127.0.0.1", 7946),))
+    give_input(node, node.core.change_metadata, offline)
     world.run(10)
     later(world, 0, days=1)  # The list is stored at least once a day.
     world.run(2)

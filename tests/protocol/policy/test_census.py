@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.policy.census import Census, Wanted, wanted_kinds
-from ringgossip.protocol.policy.eligibility import Candidate, No
+from ringgossip.protocol.policy.eligibility import Candidate, Refusal
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from tests.helpers.candidates import disk, peer
 from tests.helpers.facts import Saying
@@ -23,7 +23,7 @@ KEYS = [hash_bytes(b"%d" % index) for index in range(2000)]
 def why(kind: str, member: Candidate, *others: Candidate, origin: str = "away", **more: Any) -> str:
     census = Census(kind, [member, *others], more.pop("copies", 3))
     verdict = census.verdict_for(member.peer, KEYS[0], origin, **more)
-    assert verdict or isinstance(verdict, No)
+    assert verdict or isinstance(verdict, Refusal)
     return verdict.why if isinstance(verdict, Wanted) else verdict.code  # type: ignore[union-attr]
 
 
@@ -214,7 +214,7 @@ def test_one_trainer_per_shared_disk_downloads_and_others_name_it() -> None:
         pullers[puller] += 1
         for name, verdict in verdicts.items():
             if name != puller:
-                assert isinstance(verdict, No)
+                assert isinstance(verdict, Refusal)
                 assert verdict.code == "storage_group"
                 assert puller in verdict.sentence
     assert len(pullers) == 3  # the load is shared
@@ -226,7 +226,7 @@ def test_a_disk_on_which_a_trainer_keeps_a_copy_gets_no_second_one() -> None:
     census = Census("games", [peer("nfs-0", role="training", storage_group="nfs"), player], copies=3)
     assert census.chosen_backups(KEYS[0], "away") == []
     verdict = census.verdict_for(player.peer, KEYS[0], "away")
-    assert isinstance(verdict, No)
+    assert isinstance(verdict, Refusal)
     assert verdict.code == "storage_group"
 
 
@@ -251,5 +251,5 @@ def test_a_sentence_names_the_rule_and_the_holders() -> None:
     assert isinstance(held, Wanted)
     assert "one of the 3 copies" in held.sentence
     left = Census("games", [PLAYERS[0], *TRAINERS], 3).verdict_for(PLAYERS[0].peer, KEYS[0], "away")
-    assert isinstance(left, No)
+    assert isinstance(left, Refusal)
     assert all(trainer.name in left.sentence for trainer in TRAINERS)

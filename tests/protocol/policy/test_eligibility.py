@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
-from ringgossip.protocol.policy.eligibility import CODES, No, disk_stops, may_push, may_receive, refusals
+from ringgossip.protocol.policy.eligibility import CODES, Refusal, disk_stops, may_push, may_receive, refusals
 from tests.helpers.candidates import GB, disk, peer
 
 KINDS = ("games", "models", "npz")
@@ -44,7 +44,7 @@ def test_refusal_reasons(facts: dict[str, Any], refused: dict[str, str]) -> None
 def test_refusals_in_node_metadata_override_local_rules() -> None:
     other = peer("gpu-1", refuses={"games": "disk"})
     verdict = may_receive(other, "games")
-    assert isinstance(verdict, No)
+    assert isinstance(verdict, Refusal)
     assert (verdict.code, verdict.sentence) == ("disk", "gpu-1: its disk is too full")
     assert may_receive(other, "models")
     assert may_receive(peer("full", disk=DiskUse(10, 0), disk_stopped=True, refuses={}), "games")
@@ -52,13 +52,13 @@ def test_refusals_in_node_metadata_override_local_rules() -> None:
 
 def test_unknown_reason_code_is_passed_through() -> None:
     verdict = may_receive(peer("gpu-1", refuses={"games": "eclipse"}), "games")
-    assert isinstance(verdict, No)
+    assert isinstance(verdict, Refusal)
     assert verdict.code == "eclipse"
 
 
 def test_no_push_within_a_storage_group() -> None:
     verdict = may_push(peer("a", storage_group="nfs"), peer("b", storage_group="nfs"), "models")
-    assert isinstance(verdict, No)
+    assert isinstance(verdict, Refusal)
     assert verdict.code == "storage_group"
     assert may_push(peer("a", storage_group="nfs"), peer("b", storage_group="other"), "models")
     assert may_push(peer("a"), peer("b"), "models")  # two peers without a group do not share storage

@@ -11,10 +11,10 @@ def test_spreading_forgets_the_refusals_of_forgotten_members():
     publish_with(world, 0, "games", "g.db", games=100)
     machines = core(world, 0).machines
     first, second = (core(world, index).me for index in (1, 2))
-    assert {peer for peer, _ in machines.spreading._reported_refusals} == {first, second}
+    assert {peer for peer, _ in machines.target_selection._reported_refusals} == {first, second}
     world.crash(1)
     while machines.membership.member(first) is not None:
         world.run(600.0)
     world.crash(2)
     world.run(600.0)
-    assert {peer for peer, _ in machines.spreading._reported_refusals} == {second}
+    assert {peer for peer, _ in machines.target_selection._reported_refusals} == {second}

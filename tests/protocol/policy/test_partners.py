@@ -8,7 +8,7 @@ import pytest
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.push_plans import is_pushed, plan_for, push_targets
-from ringgossip.protocol.policy.weighted_sampling import Turns, max_missed_draws, sample
+from ringgossip.protocol.policy.weighted_sampling import FairSampler, max_missed_draws, sample
 from ringgossip.strategies import NEVER, PLANS, Plan
 from tests.helpers.candidates import peer
 from tests.helpers.release_cases import at_release
@@ -29,7 +29,7 @@ def test_probability_is_proportional_to_weight() -> None:
 
 
 def test_taking_turns_keeps_the_shares() -> None:
-    rng, turns = Random(2), Turns[str]()
+    rng, turns = Random(2), FairSampler[str]()
     counts = Counter(turns.draw(WEIGHTS, 1, rng)[0] for _ in range(20_000))
     for name, weight in WEIGHTS.items():
         assert share(counts, name) == pytest.approx(weight / 8, abs=0.014)
@@ -67,7 +67,7 @@ class Unlucky(Random):
 @pytest.mark.parametrize(("others", "count"), [(1, 1), (10, 1), (12, 3), *at_release((40, 3))])
 def test_wait_is_bounded_with_worst_case_randomness(others: int, count: int) -> None:
     weights = {"light": 1.0, **{f"heavy-{index}": 120.0 for index in range(others)}}
-    turns, rng = Turns[str](), Unlucky()
+    turns, rng = FairSampler[str](), Unlucky()
     bound = max_missed_draws(1.0, sum(weights.values()), count) + len(weights) // count + 1
     waited = longest = 0
     for _ in range(3 * bound):
@@ -77,7 +77,7 @@ def test_wait_is_bounded_with_worst_case_randomness(others: int, count: int) -> 
 
 
 def test_absent_candidate_accumulates_no_credit() -> None:
-    turns, rng = Turns[str](), Unlucky()
+    turns, rng = FairSampler[str](), Unlucky()
     for _ in range(1000):
         turns.draw({"heavy": 100.0, "light": 1.0}, 1, rng)
         turns.draw({"heavy": 100.0}, 1, rng)
@@ -88,7 +88,7 @@ def test_absent_candidate_accumulates_no_credit() -> None:
 
 
 def targets(plan: str, *candidates: Candidate, seed: int = 0) -> list[str]:
-    chosen = push_targets(PLANS[plan], candidates, lambda _: 1.0, Turns[PeerId](), Random(seed))
+    chosen = push_targets(PLANS[plan], candidates, lambda _: 1.0, FairSampler[PeerId](), Random(seed))
     return [candidate.name for candidate in chosen]
 
 
@@ -118,7 +118,7 @@ def test_one_push_per_storage_group() -> None:
 
 
 def test_heavier_peers_are_chosen_more_often() -> None:
-    rng, turns = Random(6), Turns[PeerId]()
+    rng, turns = Random(6), FairSampler[PeerId]()
     counts = Counter(
         each.name
         for _ in range(4000)

@@ -10,9 +10,9 @@ from ringgossip.events import ReceivingChanged
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.policy.download_order import rank_of
-from ringgossip.protocol.policy.spreading import Spreading
+from ringgossip.protocol.policy.spreading import TargetSelection
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from tests.helpers.cores import give_input, rules_of, wanting_of
@@ -89,7 +89,7 @@ def test_role_change_at_run_time_changes_what_is_wanted() -> None:
     facts = peer.machines.membership.member(peer.me)
     assert facts is not None
     assert peer.machines.rules.plan("games").name == "hybrid"
-    give_input(world.nodes[0], peer.change_facts, replace(facts.facts, role="selfplay", ephemeral=True))
+    give_input(world.nodes[0], peer.change_metadata, replace(facts.facts, role="selfplay", ephemeral=True))
     world.run(5.0)
     assert (peer.machines.rules.plan("games").name, peer.machines.rules.plan("games").persistent_first) == (
         "ephemeral",
@@ -108,12 +108,14 @@ def test_kind_outranks_priority() -> None:
 
 def test_partners_are_drawn_by_weight() -> None:
     members = {
-        bytes([i]) * 16: Member(bytes([i]) * 16, f"p{i}", MemberState.ALIVE, 1, 0, MemberFacts((), role=role))  # type: ignore[arg-type]
+        bytes([i]) * 16: Member(
+            bytes([i]) * 16, f"p{i}", MemberState.ALIVE, 1, 0, MemberMetadata((), role=role)
+        )  # type: ignore[arg-type]
         for i, role in enumerate(["selfplay", "training", "selfplay", "selfplay"])
     }
     me = next(iter(members))
     rules = rules_of(me, members)
-    spreading = Spreading(
+    target_selection = TargetSelection(
         rules,
         holders=lambda record: [],
         member=members.get,
@@ -121,7 +123,7 @@ def test_partners_are_drawn_by_weight() -> None:
         rng=Random(1),
         choose=None,
     )
-    drawn = [spreading.partners(1)[0] for _ in range(4000)]
+    drawn = [target_selection.partners(1)[0] for _ in range(4000)]
     share = sum(peer == bytes([1]) * 16 for peer in drawn) / 4000
     heavy, light = (rules.weights.partner_weight(bytes([i]) * 16) for i in (1, 2))  # type: ignore[arg-type]
     assert abs(share - heavy / (heavy + 2 * light)) < 0.03

@@ -9,7 +9,7 @@ from ringgossip.protocol.core import LinkId, SendChunk
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
-from ringgossip.protocol.upload.compression import Line, is_slow
+from ringgossip.protocol.upload.compression import SendRate, is_slow
 from ringgossip.protocol.upload.link_speed import LinkSpeed
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import GetChunks
@@ -156,7 +156,7 @@ def test_wrong_guess_on_a_slow_link_costs_one_chunk(lagging: bool) -> None:
     ("rates", "slow"), [((1e12, 12e6), True), ((12e6, 1e12), True), ((12e6, 117e6, 117e6), False)]
 )
 def test_one_sample_without_waiting_does_not_hide_a_slow_link(rates: tuple, slow: bool) -> None:
-    line = Line()
+    line = SendRate()
     for index, rate in enumerate(rates, 1):
         line.moved(16 * MIB, 16 * MIB / rate, 10.0 * index)
     assert is_slow(line.meter.rate) is slow

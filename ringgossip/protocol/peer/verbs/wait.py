@@ -15,7 +15,7 @@ from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
 from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.policy.rules import OVERDUE
 from ringgossip.protocol.requests.answers import Arrived, RollbackRequest, VersionsRequest, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
@@ -211,7 +211,7 @@ def _is_refused(m: Machines, record: Record | None) -> bool:
     if record is None:
         return False
     verdict = m.wants.verdict_for(m.me, record, asked=True)
-    return isinstance(verdict, No) and verdict.code != "storage_group"
+    return isinstance(verdict, Refusal) and verdict.code != "storage_group"
 
 
 def _why_timed_out(m: Machines, slot: Slot, wanted: Record | None, newer_than: int) -> str:

@@ -26,7 +26,7 @@ from ringgossip.protocol.policy.census import (
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
-    No,
+    Refusal,
     Verdict,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
@@ -100,26 +100,28 @@ class Wants:
         """Return why a member wants a version, or why not, using only what all peers know."""
         unlisted = self._catalog.unlisted(record)
         if unlisted:
-            return No(unlisted.value, f"{record.key.text}: {CODES[unlisted]}")
+            return Refusal(unlisted.value, f"{record.key.text}: {CODES[unlisted]}")
         member = self._membership.member(peer)
         if member is None:
-            return No("status", "it is not a known member")
+            return Refusal("status", "it is not a known member")
         if member.state is MemberState.LEFT:
-            return No("status", f"{member.name} has left")
+            return Refusal("status", f"{member.name} has left")
         if not member.is_live and not self._rules.is_in_grace_period(peer):
-            return No("status", f"{member.name} is lost")
+            return Refusal("status", f"{member.name} is lost")
 
         census = self._rules.census_of(record, peer)
         incumbents = self._placement.holders_with_sequences(record)
         verdict = census.verdict_for(
             peer, record.key.hash, record.origin, asked, incumbents, self.awaited_holders(record)
         )
-        if isinstance(verdict, No):
+        if isinstance(verdict, Refusal):
             if verdict.code == "not_wanted" and self._rules.is_outranked_for(peer, record):
                 winner = self._rules.ranking.leading_versions(record)[0]
-                return No("not_wanted", f"the version of {winner.origin} outranks it, so {verdict.sentence}")
+                return Refusal(
+                    "not_wanted", f"the version of {winner.origin} outranks it, so {verdict.sentence}"
+                )
         elif _is_chosen_as_holder(verdict) and self._placement.is_skipped_spot(peer, record):
-            return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
+            return Refusal("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
         return verdict
 
     # --- this node ----------------------------------------------------------------------------------
@@ -129,9 +131,9 @@ class Wants:
         asked = self._demand.is_requested(record)
         if not asked:
             if not self._catalog.unlisted(record) and self._is_beyond_keep(record):
-                return No("evicted", f"{self._name}: {CODES['evicted']}")
+                return Refusal("evicted", f"{self._name}: {CODES['evicted']}")
             if self._rules.has_unconfirmed_expiry(record) and self._lacks(record):
-                return No("expired", f"{self._name}: {OVERDUE}")
+                return Refusal("expired", f"{self._name}: {OVERDUE}")
 
         verdict = self.verdict_for(self._me, record, asked)
         if refusal_code(verdict) == "storage_group" and self._is_unreadable(record, asked):

@@ -33,7 +33,7 @@ from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import Incumbents, is_spot, selects
-from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
+from ringgossip.protocol.policy.eligibility import Candidate, Refusal, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
@@ -439,7 +439,7 @@ class Placement:
                 continue
             verdict = may_push(me, candidate, kind)
             # A peer with a full disk counts, so its missing copy is reported. One barred by a rule does not.
-            is_disk_full = isinstance(verdict, No) and verdict.code == "disk"
+            is_disk_full = isinstance(verdict, Refusal) and verdict.code == "disk"
             if verdict or is_disk_full:
                 yield candidate
 

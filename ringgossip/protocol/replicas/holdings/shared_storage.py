@@ -7,10 +7,11 @@ Eight nodes mount one NFS volume and all want a model. They form a *storage grou
    72-byte *entry*: key hash, sequence and content hash. The reply arrives in `on_location_received`.
 2. The driver, which does this node's I/O, checks that the file is readable here and matches the record chunk
    for chunk (promise S1). The result arrives in `on_location_checked`.
-3. Only then is the file *shown*: local users get its path.
+3. Only then is the file readable: local users get its path.
 
-No content crosses the network. A shown file is not our copy, so we never announce it, count it in a receipt,
-or pledge to keep it. It is checked again periodically, because the mate may evict it or a user may delete it.
+No content crosses the network. A readable file is not our copy, so we never announce it, count it in a
+receipt, or pledge to keep it. It is checked again periodically, because the mate may evict it or a user may
+delete it.
 
 A member's claim to share our disk may be false or a configuration mistake. So a version that stays
 unreadable, or does not appear on the disk in time, is downloaded as usual.
@@ -35,7 +36,7 @@ from ringgossip.protocol.core import (
     UnreadableHere,
     WantChanged,
 )
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 from ringgossip.wire.messages import SharedPathWanted
 
@@ -50,7 +51,7 @@ _GROUP_RATE = 1_000_000  # assumed bytes per second
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class SharedDiskCopy:
     """A version that is readable at `path`, where the member `via` stored it."""
 
     record: Record
@@ -71,7 +72,7 @@ class _Lookup:
 class _CheckedFile(NamedTuple):
     """The result of a successful lookup."""
 
-    shown: Shown
+    copy: SharedDiskCopy
     location: str  # as the mate reported it; the periodic check needs it again
 
 
@@ -96,7 +97,7 @@ class SharedStorage:
         self._placement = context.placement
         self._versions = context.versions
         self._rng = context.rng
-        self._shown: dict[ArtifactKey, _CheckedFile] = {}  # versions that are readable on the shared disk
+        self._readable: dict[ArtifactKey, _CheckedFile] = {}  # versions that are readable on the shared disk
         # Artifacts that local users requested; they are exposed regardless of this node's role.
         self._requested: dict[ArtifactKey, None] = {}
         self._queue: dict[ArtifactKey, Record] = {}  # versions whose lookup has yet to start
@@ -165,20 +166,20 @@ class SharedStorage:
         if not self._may_show(record):
             return False
         verdict = self._wants.our_verdict(record)
-        is_left_to_mate = isinstance(verdict, No) and verdict.code == "storage_group"
+        is_left_to_mate = isinstance(verdict, Refusal) and verdict.code == "storage_group"
         return is_left_to_mate or record.key in self._requested
 
-    # --- what is shown ------------------------------------------------------------------
+    # --- what is readable ------------------------------------------------------------------
 
-    def shared_copy(self, key: ArtifactKey) -> Shown | None:
+    def shared_copy(self, key: ArtifactKey) -> SharedDiskCopy | None:
         """Return the version of an artifact that is readable where another member stored it."""
-        file = self._shown.get(key)
-        return None if file is None else file.shown
+        file = self._readable.get(key)
+        return None if file is None else file.copy
 
     def has_shared_copy(self, record: Record) -> bool:
-        """Return whether this or a later version is shown."""
-        shown = self.shared_copy(record.key)
-        return shown is not None and shown.record.sequence >= record.sequence
+        """Return whether this or a later version is readable."""
+        copy = self.shared_copy(record.key)
+        return copy is not None and copy.record.sequence >= record.sequence
 
     def must_download_instead(self, record: Record, asked: bool = True) -> bool:
         """Return whether to download a version ourselves instead of using the shared disk.
@@ -242,7 +243,7 @@ class SharedStorage:
 
     def _hide(self, key: ArtifactKey) -> None:
         """Stop showing an artifact, and cancel its lookups."""
-        for table in (self._shown, self._queue, self._lookups):
+        for table in (self._readable, self._queue, self._lookups):
             table.pop(key, None)
         self._clear_failures(key)
 
@@ -294,7 +295,7 @@ class SharedStorage:
         del self._lookups[key]
         next_requests = self._start_lookups(now)
         if not self._may_show(record):
-            self._shown.pop(key, None)
+            self._readable.pop(key, None)
             return next_requests
         return self._show(record, path, lookup) + next_requests
 
@@ -302,7 +303,7 @@ class SharedStorage:
         """Give local users the path of a checked file, and report it if that is new."""
         key = record.key
         shown_before = self.shared_copy(key)
-        self._shown[key] = _CheckedFile(Shown(record, path, lookup.mate), lookup.location)
+        self._readable[key] = _CheckedFile(SharedDiskCopy(record, path, lookup.mate), lookup.location)
         self._clear_failures(key)
         if shown_before is not None and shown_before.record == record and shown_before.path == path:
             return []  # A periodic check found no change.
@@ -318,9 +319,9 @@ class SharedStorage:
         """
         record = lookup.record
         del self._lookups[record.key]
-        shown = self.shared_copy(record.key)
-        if shown is not None and shown.record == record:
-            del self._shown[record.key]
+        copy = self.shared_copy(record.key)
+        if copy is not None and copy.record == record:
+            del self._readable[record.key]
         out = self._start_lookups(now)
         if not self._may_show(record):
             return out
@@ -363,7 +364,7 @@ class SharedStorage:
     # --- time ----------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Time out location requests, recheck shown files, and scan for more."""
+        """Time out location requests, recheck readable files, and scan for more."""
         out: Out = []
         for key, lookup in list(self._lookups.items()):
             # Each failure starts queued lookups, which may replace one that this loop has yet to reach.
@@ -378,16 +379,16 @@ class SharedStorage:
     def _scan_batch(self, now: float) -> Out:
         """Scan the next batch of the catalog for versions to show.
 
-        A new scan begins by checking the files that are already shown.
+        A new scan begins by checking the files that are already readable.
         """
         out: Out = []
         if self._scan is None:
             if not self.has_storage_group():
-                for key in list(self._shown):
+                for key in list(self._readable):
                     self._hide(key)
                 self._scan_at = self._next_scan_time(now)
                 return out
-            out += self._recheck_shown()
+            out += self._recheck_readable()
             self._scan = (record for record in list(self._catalog.listed()) if self._wants_to_show(record))
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
@@ -412,22 +413,22 @@ class SharedStorage:
         jitter = 0.9 + 0.1 * self._rng.random()
         return now + self._settings.shared_disk_interval * jitter
 
-    def _recheck_shown(self) -> Out:
-        """Have the driver check each shown file again; hide those that are unlisted, or that we now hold."""
+    def _recheck_readable(self) -> Out:
+        """Have the driver check each readable file again; hide those that are unlisted or now held."""
         out: Out = []
-        for key, (shown, location) in list(self._shown.items()):
+        for key, (copy, location) in list(self._readable.items()):
             if key in self._lookups:
                 continue
-            if not self._may_show(shown.record):
+            if not self._may_show(copy.record):
                 self._hide(key)
                 continue
-            self._lookups[key] = _Lookup(shown.record, shown.via, location, until=NEVER)
-            out.append(CheckLocation(shown.record, location, shown.via))
+            self._lookups[key] = _Lookup(copy.record, copy.via, location, until=NEVER)
+            out.append(CheckLocation(copy.record, location, copy.via))
         return out
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        if not self._shown and not self.has_storage_group():
+        if not self._readable and not self.has_storage_group():
             return NEVER
         if not self._lookups:
             return self._scan_at

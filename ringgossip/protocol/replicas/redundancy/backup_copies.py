@@ -31,7 +31,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, WantChanged
-from ringgossip.protocol.policy.eligibility import YES, No, Verdict
+from ringgossip.protocol.policy.eligibility import YES, Refusal, Verdict
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.guard import Guard
@@ -91,7 +91,7 @@ class BackupCopies:
         """
         is_learning = self._learn_at != NEVER
         if is_learning and self._may_have_enough_copies(record):
-            return No("not_wanted", f"{self._context.name} is still learning which copies exist")
+            return Refusal("not_wanted", f"{self._context.name} is still learning which copies exist")
         return self.ask_for_room(record)
 
     def _may_have_enough_copies(self, record: Record) -> bool:
@@ -127,7 +127,9 @@ class BackupCopies:
         if smallest is None or extra_bytes < smallest:
             self._smallest_refused[record.kind] = extra_bytes
         size = bytes_text(record.size)
-        return No("disk", f"a backup copy of {size} would leave {self._context.name} too little disk space")
+        return Refusal(
+            "disk", f"a backup copy of {size} would leave {self._context.name} too little disk space"
+        )
 
     def is_needless(self, record: Record) -> bool:
         """Return whether this would be a backup copy for which we are not chosen, and enough others exist.

@@ -49,7 +49,7 @@ from ringgossip.protocol.replicas.redundancy.drain_state import (
 )
 from ringgossip.protocol.replicas.redundancy.repair import Repair
 from ringgossip.protocol.replicas.removal.guard import Guard
-from ringgossip.protocol.requests.answers import DrainReport, Short
+from ringgossip.protocol.requests.answers import DrainReport, UnderReplicated
 from ringgossip.wire.messages import Pledged
 
 _BATCH: Final = 1000  # artifacts counted per input
@@ -214,7 +214,7 @@ class Drain:
             rules.is_drained = True  # A later stop with `will_return` does not undo this.
         if rules.facts() == old_metadata:
             return []
-        return self._context.membership.change_facts(rules.facts(), now)
+        return self._context.membership.change_metadata(rules.facts(), now)
 
     def problems(self, now: float) -> list[Problem]:
         """Return a note while this node is leaving."""
@@ -308,13 +308,13 @@ class Drain:
         )
         return DrainReport(len(run.copied), below, now - run.began, not_covered)
 
-    def _describe(self, item: DrainItem, now: float) -> Short:
+    def _describe(self, item: DrainItem, now: float) -> UnderReplicated:
         """Return the report's row for a version that lacks copies."""
         record = item.record
         name = record.key.text
         if item.is_older_version(self._context.catalog):
             name += f"@{record.sequence}"
-        return Short(
+        return UnderReplicated(
             artifact=name,
             sequence=record.sequence,
             copies=item.confirmed_copies,

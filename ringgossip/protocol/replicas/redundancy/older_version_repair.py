@@ -49,7 +49,7 @@ from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVers
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.guard import Guard
-from ringgossip.protocol.requests.answers import Short
+from ringgossip.protocol.requests.answers import UnderReplicated
 from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
 
 _DELAY_AFTER_CHANGE: Final = 2.0  # seconds from a change until the next round of offers
@@ -165,7 +165,9 @@ class OlderVersionRepair:
         self._answers: dict[bytes, _Answers] = {}  # by `entry_of`, the bytes that name a version in messages
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
-        self._under_replicated: list[Short] = []  # the versions that had too few copies in the last round
+        self._under_replicated: list[
+            UnderReplicated
+        ] = []  # the versions that had too few copies in the last round
         self._repairable_count = 0
         self._offers_left = _MAX_OFFERS  # how many more versions this round may offer
         self._offer_at = NEVER
@@ -463,9 +465,11 @@ class OlderVersionRepair:
         if copies < wanted:
             name = f"{record.key.text}@{record.sequence}"
             # Quality and age are not tracked for earlier versions.
-            self._under_replicated.append(Short(name, record.sequence, copies, wanted, quality=None, age=0.0))
+            self._under_replicated.append(
+                UnderReplicated(name, record.sequence, copies, wanted, quality=None, age=0.0)
+            )
 
-    def under_replicated(self) -> list[Short]:
+    def under_replicated(self) -> list[UnderReplicated]:
         """Return the earlier versions that were below their wanted number of copies in the last round."""
         return self._under_replicated
 

@@ -39,7 +39,7 @@ from ringgossip.problems import USUAL_IN_A_SMALL_CLUSTER, Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Emit, Out
 from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
-from ringgossip.protocol.requests.answers import Short
+from ringgossip.protocol.requests.answers import UnderReplicated
 from ringgossip.strategies import Plan
 
 MAX_WORST = 10  # versions that a `Shortage` names
@@ -93,7 +93,7 @@ class Shortage(NamedTuple):
 
     artifacts: int
     oldest: float  # seconds
-    worst: list[Short]  # the most endangered first
+    worst: list[UnderReplicated]  # the most endangered first
 
 
 class Repair:
@@ -578,7 +578,7 @@ class Repair:
         copyable.sort(key=lambda item: now - item.copied_at, reverse=True)
         return [(item.record, now - item.copied_at) for item in copyable]
 
-    def under_replicated(self, now: float) -> list[Short]:
+    def under_replicated(self, now: float) -> list[UnderReplicated]:
         """Return the under-replicated versions, the most endangered first."""
         return self._describe(_most_endangered_first(self._items.values(), now), now)
 
@@ -601,10 +601,10 @@ class Repair:
         worst = _most_endangered_first(still_tracked, now, MAX_WORST)
         return Shortage(artifacts=len(self._items), oldest=now - since, worst=self._describe(worst, now))
 
-    def _describe(self, items: Iterable[_Item], now: float) -> list[Short]:
+    def _describe(self, items: Iterable[_Item], now: float) -> list[UnderReplicated]:
         """Return a row of a report for each item."""
         return [
-            Short(
+            UnderReplicated(
                 artifact=item.record.key.text,
                 sequence=item.record.sequence,
                 copies=item.copies,

@@ -33,7 +33,7 @@ from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.replicas.assignment.local_demand import content_of
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 
@@ -197,7 +197,7 @@ class DeliveryNeeds:
         if not self._has_keep_rule(record):
             return False
         verdict = self._wants.our_verdict(record)
-        return isinstance(verdict, No) and verdict.code == "evicted"
+        return isinstance(verdict, Refusal) and verdict.code == "evicted"
 
     def problems(self) -> list[Problem]:
         """Return one problem for all that `keep:` withholds from `deliver:`."""

@@ -32,7 +32,7 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, LimitsReached, Out
 from ringgossip.protocol.policy.census import wanted_kinds
-from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.first_seen import CLOCK_TOLERANCE, FirstSeenTimes
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
@@ -267,7 +267,7 @@ class KeepRules:
         # `our_verdict` is the final decision. Its refusal has the code "evicted" if `keep:` excludes the
         # version or we have evicted it before, and neither a user nor `deliver:` needs it.
         verdict = self._wants.our_verdict(record)
-        return isinstance(verdict, No) and verdict.code == "evicted"
+        return isinstance(verdict, Refusal) and verdict.code == "evicted"
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

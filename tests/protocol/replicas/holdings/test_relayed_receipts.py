@@ -12,7 +12,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
-from ringgossip.protocol.membership.node_metadata import MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.replicas.holdings import relayed_receipts
 from ringgossip.protocol.replicas.holdings.relayed_receipts import RELAY_BURST, RELAY_RATE, RelayedReceipts
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
@@ -52,7 +52,7 @@ class Someone:
             dialing=SimpleNamespace(peers=lambda: self.links, linked=lambda peer: peer in self.links),
             membership=SimpleNamespace(
                 member=lambda peer: Member(
-                    peer, NAMES[peer], MemberState.ALIVE, self.boots[peer], 0, MemberFacts(())
+                    peer, NAMES[peer], MemberState.ALIVE, self.boots[peer], 0, MemberMetadata(())
                 ),
                 is_refused=lambda peer: peer in self.refused,
                 peer_named=lambda known: next((peer for peer, its in NAMES.items() if its == known), None),

@@ -11,7 +11,7 @@ from ringgossip.events import ArtifactShown, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import SendLocation
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
-from ringgossip.protocol.replicas.holdings.shared_storage import Shown
+from ringgossip.protocol.replicas.holdings.shared_storage import SharedDiskCopy
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import SharedPathWanted
@@ -38,7 +38,7 @@ def publish(world: World, by: int = 0, kind: str = "models", name: str = "best.p
     world.run(3.0)
 
 
-def shown(world: World, index: int, key: ArtifactKey = KEY) -> Shown | None:
+def shown(world: World, index: int, key: ArtifactKey = KEY) -> SharedDiskCopy | None:
     return core(world, index).machines.shared_storage.shared_copy(key)
 
 
@@ -74,7 +74,7 @@ def test_explain_counts_copies_per_disk() -> None:
     for index in (1, 2):  # the operator declares that both folders are on one disk
         peer = core(world, index)
         shared = replace(peer.machines.rules.facts(), storage_group="a")
-        give_input(world.nodes[index], peer.change_facts, shared)
+        give_input(world.nodes[index], peer.change_metadata, shared)
     world.run(5.0)
     record = core(world, 0).machines.catalog.get(KEY)
     assert record is not None and core(world, 0).machines.copy_counts.count(record) == 1
@@ -134,7 +134,7 @@ def claim(world: World, index: int, group: str = "a") -> None:
     """Configure a node with a storage group whose disk it cannot read."""
     peer = core(world, index)
     give_input(
-        world.nodes[index], peer.change_facts, replace(peer.machines.rules.facts(), storage_group=group)
+        world.nodes[index], peer.change_metadata, replace(peer.machines.rules.facts(), storage_group=group)
     )
     world.run(3.0)
 
@@ -265,7 +265,7 @@ def test_file_is_not_shown_if_the_node_leaves_its_group_during_the_check() -> No
     checks = delay_checks(world, 2)
     publish(world, by=1)
     peer = core(world, 2)
-    give_input(world.nodes[2], peer.change_facts, replace(peer.machines.rules.facts(), storage_group=None))
+    give_input(world.nodes[2], peer.change_metadata, replace(peer.machines.rules.facts(), storage_group=None))
     world.run(0.1)
     (finish,) = checks
     finish()

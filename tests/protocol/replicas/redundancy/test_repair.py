@@ -248,11 +248,11 @@ def test_refusal_not_visible_in_metadata_is_reported_once() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), PeerSpec("n2", rules=NONE))
     refuser = core(world, 1)
     assert refuser.machines.rules.settings is not None
-    out = core(world, 0).machines.spreading.on_refusal(refuser.me, "games", "disk")
+    out = core(world, 0).machines.target_selection.on_refusal(refuser.me, "games", "disk")
     assert [effect.event for effect in out if hasattr(effect, "event")] == [
         PushRefused("n1", "games", "disk", "n1: its disk is too full")
     ]
-    assert core(world, 0).machines.spreading.on_refusal(refuser.me, "games", "disk") == []
+    assert core(world, 0).machines.target_selection.on_refusal(refuser.me, "games", "disk") == []
 
 
 def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:
