@@ -18,7 +18,7 @@ import ringgossip
 from ringgossip.cli.app import COMMANDS
 from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
 from ringgossip.client import Client
-from ringgossip.config import PeerConfig, knobs, load_config
+from ringgossip.config import PeerConfig, key_descriptions, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.eligibility import CODES
@@ -197,7 +197,7 @@ def configured(tmp_path: Path, given: dict[str, Any]) -> PeerConfig:
 
 def documented_keys() -> dict[str, tuple[dict[str, Any], str, str]]:
     """Return dotted key -> (example, default, reload) from the tables of the configuration page."""
-    names, found = {knob.name for knob in knobs()}, {}
+    names, found = {described.name for described in key_descriptions()}, {}
     for first, _, default, reload, _ in (row for row in table_rows("configuration.md") if len(row) == 5):
         if first.startswith("`"):
             example = yaml.safe_load(first.strip("`"))
@@ -218,21 +218,21 @@ def with_value(example: dict[str, Any], name: str, value: object) -> dict[str, A
 @pytest.mark.slow
 def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tmp_path: Path) -> None:
     documented = documented_keys()
-    assert set(documented) == {knob.name for knob in knobs()}
-    for knob in knobs():
-        example, default, reload = documented[knob.name]
-        assert reload == ("yes" if knob.reload else "no"), knob.name
-        value_of = attrgetter(knob.key)
+    assert set(documented) == {described.name for described in key_descriptions()}
+    for described in key_descriptions():
+        example, default, reload = documented[described.name]
+        assert reload == ("yes" if described.reload else "no"), described.name
+        value_of = attrgetter(described.key)
         changed = value_of(configured(tmp_path, example))
-        if knob.required:
-            assert default == "required" or knob.key in REQUIRED  # These follow from the data folder.
+        if described.required:
+            assert default == "required" or described.key in REQUIRED  # These follow from the data folder.
             continue
-        assert changed != knob.default, f"{knob.name}: the example is the default"
+        assert changed != described.default, f"{described.name}: the example is the default"
         if default.startswith("`"):
-            written = with_value(example, knob.name, yaml.safe_load(default.strip("`")))
-            assert value_of(configured(tmp_path, written)) == knob.default, knob.name
+            written = with_value(example, described.name, yaml.safe_load(default.strip("`")))
+            assert value_of(configured(tmp_path, written)) == described.default, described.name
         else:
-            assert knob.default in (None, (), ""), f"{knob.name}: its default is not stated"
+            assert described.default in (None, (), ""), f"{described.name}: its default is not stated"
 
 
 @pytest.mark.slow

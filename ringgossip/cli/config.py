@@ -19,9 +19,10 @@ from ringgossip._base.text import bytes_text
 from ringgossip.cli.last_start import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, json_option, local_client
 from ringgossip.cli.output import emit, note, table
-from ringgossip.config import Knob, PeerConfig, knobs, load_config
+from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import existing_config
 from ringgossip.config.proxy import Proxy
+from ringgossip.config.settings import KeyDescription, key_descriptions
 from ringgossip.errors import ConfigError, CredentialsError, OperationFailed, UsageError
 from ringgossip.filters import Filter
 from ringgossip.identity import Address
@@ -247,13 +248,16 @@ def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str,
     unset = {
         key for key in _FROM_JOINING if draft and not config.origin(key).startswith(str(path and path.name))
     }
-    entries = [(knob, None if knob.key in unset else _value(config, knob.key)) for knob in knobs()]
+    entries = [
+        (described, None if described.key in unset else _value(config, described.key))
+        for described in key_descriptions()
+    ]
     shown: dict[str, Any] = {
         "file": None if path is None else str(path),
-        "config": {knob.key: plain(value) for knob, value in entries},
+        "config": {described.key: plain(value) for described, value in entries},
     }
     if with_origin:
-        shown["origins"] = {knob.key: config.origin(knob.key) for knob, _ in entries}
+        shown["origins"] = {described.key: config.origin(described.key) for described, _ in entries}
     emit(shown, as_json, lambda: _as_table(config, entries, with_origin))
 
 
@@ -265,11 +269,16 @@ def _status_of(data: Path) -> dict[str, Any] | None:
         return None
 
 
-def _as_table(config: PeerConfig, entries: list[tuple[Knob, Any]], with_origin: bool) -> str:
+def _as_table(config: PeerConfig, entries: list[tuple[KeyDescription, Any]], with_origin: bool) -> str:
     # The value is the last column because only it can be long.
     rows = [
-        (knob.name, *([config.origin(knob.key)] if with_origin else []), knob.unit or " ", _text(value))
-        for knob, value in entries
+        (
+            described.name,
+            *([config.origin(described.key)] if with_origin else []),
+            described.unit or " ",
+            _text(value),
+        )
+        for described, value in entries
     ]
     return table(("key", *(["origin"] if with_origin else []), "unit", "value"), rows)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ringgossip._base.quoting import quoted
 from ringgossip.config.environment import FromEnvironment, top_keys, variables_of
 from ringgossip.config.hints import empty_matches
-from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
+from ringgossip.config.model import IS_MISSING, Invalid, InvalidValue, KeyPath, block, dotted, leaves
 from ringgossip.config.settings import PeerConfig
 from ringgossip.errors import ConfigError
 
@@ -37,16 +37,18 @@ def merge_node_yaml(path: Path, document: "Document", from_flags: Flags, from_en
         if merged.keys().isdisjoint(top_keys()[key].names) and variable.value is not None:
             merged[key] = variable.value
             flag_and_env_origins[key] = f"environment {variable.variable}"
-    config, mistakes = _validate(path, {"credentials": path.absolute().parent} | merged, flag_and_env_origins)
+    config, invalid_values = _validate(
+        path, {"credentials": path.absolute().parent} | merged, flag_and_env_origins
+    )
     file_problems, flag_and_env_errors = list(document.problems), []
-    for mistake in mistakes:
-        where, text = mistake.path, mistake.text
+    for invalid in invalid_values:
+        where, text = invalid.path, invalid.text
         if where and where[0] in flag_and_env_origins:
-            flag_and_env_errors.append(f"{flag_and_env_origins[str(where[0])]}: {mistake}")
+            flag_and_env_errors.append(f"{flag_and_env_origins[str(where[0])]}: {invalid}")
             continue
         if len(where) == 1 and text == IS_MISSING:
             text += f"; write it here or set {variables_of(str(where[0]))[0]}"
-        key_position = document.keys.get(where) if mistake.at_key else None
+        key_position = document.keys.get(where) if invalid.at_key else None
         file_problems.append(Problem(key_position or document.position_of(where), dotted(where), text))
     if config is None or file_problems:
         file_errors = str(refusal(str(path), file_problems)).splitlines()
@@ -121,9 +123,11 @@ def merge_hosts_file(path: Path, document: "Document", from_flags: Flags, from_e
 
         credentials = Credentials.load(Path(merged["credentials"]).expanduser(), extendable=True)
         override("cluster", credentials.cluster, "the certificate")
-    config, mistakes = _validate(path, merged, from_flags_and_env)
+    config, invalid_values = _validate(path, merged, from_flags_and_env)
     if config is None:
-        errors = [f"{origins.get(dotted(mistake.path[:1]), path.name)}: {mistake}" for mistake in mistakes]
+        errors = [
+            f"{origins.get(dotted(invalid.path[:1]), path.name)}: {invalid}" for invalid in invalid_values
+        ]
         raise ConfigError("\n".join(errors))
     notices = [f"{path.name}: {notice}" for notice in host.notices]
     command = f"ringgossip config import {quoted(path)} --node {quoted(host.node)}"
@@ -138,7 +142,7 @@ def merge_hosts_file(path: Path, document: "Document", from_flags: Flags, from_e
 
 def _validate(
     path: Path, values: Mapping[str, Any], flag_and_env_keys: Iterable[str]
-) -> tuple[PeerConfig | None, list[Mistake]]:
+) -> tuple[PeerConfig | None, list[InvalidValue]]:
     """Return the configuration, or its mistakes."""
     values = dict(values)
     for key in flag_and_env_keys:
@@ -148,9 +152,9 @@ def _validate(
     try:
         return block(PeerConfig).read(values, path.absolute().parent), []
     except Invalid as error:
-        return None, error.mistakes
+        return None, error.invalid_values
     except ValueError as error:
-        return None, [Mistake((), str(error))]
+        return None, [InvalidValue((), str(error))]
 
 
 def _origins(

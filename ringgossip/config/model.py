@@ -42,7 +42,7 @@ def dotted(path: KeyPath) -> str:
     return text if text.isprintable() and len(text) <= 100 else repr(text[:100])
 
 
-class Mistake(NamedTuple):
+class InvalidValue(NamedTuple):
     """One invalid value or key. `at_key`: the key itself is wrong, not its value."""
 
     path: KeyPath
@@ -56,9 +56,9 @@ class Mistake(NamedTuple):
 class Invalid(ValueError):
     """All mistakes inside a block or list, with paths relative to it."""
 
-    def __init__(self, mistakes: list[Mistake]) -> None:
-        super().__init__("\n".join(map(str, mistakes)))
-        self.mistakes = mistakes
+    def __init__(self, invalid_values: list[InvalidValue]) -> None:
+        super().__init__("\n".join(map(str, invalid_values)))
+        self.invalid_values = invalid_values
 
 
 class Type(NamedTuple):
@@ -129,14 +129,14 @@ def section(cls: type[_T]) -> type[_T]:
     checks = (*getattr(cls, "_checks", ()), *([] if own is None else [own]))
 
     def __post_init__(self: Any) -> None:
-        mistakes: list[Mistake] = []
+        invalid_values: list[InvalidValue] = []
         for each in keys_of(self.__class__):
             value = getattr(self, each.attribute)
             if value is not each.default and not (isinstance(value, str) and value == each.default):
-                value = _read(each.type, value, Path(), each.attribute.removesuffix("_"), mistakes)
+                value = _read(each.type, value, Path(), each.attribute.removesuffix("_"), invalid_values)
                 object.__setattr__(self, each.attribute, value)
-        if mistakes:
-            raise UsageError(str(Invalid(mistakes)))
+        if invalid_values:
+            raise UsageError(str(Invalid(invalid_values)))
         for check in checks:
             check(self)
 
@@ -206,21 +206,21 @@ def block(cls: type) -> Type:
             raise ValueError(f"must be a block of keys and values, not {short(value)}")
         given = {name: entry for name, entry in value.items() if entry is not None}
         found: dict[str, Any] = {}
-        mistakes: list[Mistake] = []
+        invalid_values: list[InvalidValue] = []
         for each in keys_of(cls):
             names = [name for name in each.names if name in given]
             if len(names) > 1:
                 text = f"`{names[1]}:` is the old name of `{names[0]}:`; keep only one"
-                mistakes.append(Mistake((names[1],), text, at_key=True))
+                invalid_values.append(InvalidValue((names[1],), text, at_key=True))
             if names:
-                found[each.attribute] = _read(each.type, given[names[0]], folder, names[0], mistakes)
+                found[each.attribute] = _read(each.type, given[names[0]], folder, names[0], invalid_values)
             elif each.default is MISSING:
-                mistakes.append(Mistake((each.name,), IS_MISSING))
-        mistakes += [
-            Mistake((str(name),), _unknown(cls, name), True) for name in value if name not in by_name
+                invalid_values.append(InvalidValue((each.name,), IS_MISSING))
+        invalid_values += [
+            InvalidValue((str(name),), _unknown(cls, name), True) for name in value if name not in by_name
         ]
-        if mistakes:
-            raise Invalid(mistakes)
+        if invalid_values:
+            raise Invalid(invalid_values)
         return cls(**found)
 
     return Type(read, is_yaml=True, section=cls)
@@ -252,10 +252,10 @@ def list_of(entry: Type, max_entries: int = MAX_ENTRIES, *, split: bool = True) 
             raise ValueError(f"must be a list, for example [a, b], not {short(value)}")
         if len(value) > max_entries:
             raise ValueError(f"has too many entries: at most {max_entries} are allowed")
-        mistakes: list[Mistake] = []
-        found = tuple(_read(entry, each, folder, index, mistakes) for index, each in enumerate(value))
-        if mistakes:
-            raise Invalid(mistakes)
+        invalid_values: list[InvalidValue] = []
+        found = tuple(_read(entry, each, folder, index, invalid_values) for index, each in enumerate(value))
+        if invalid_values:
+            raise Invalid(invalid_values)
         return found
 
     return Type(read, entry.unit, entry.is_yaml, entry=entry)
@@ -273,24 +273,27 @@ def map_of(name: Type, entry: Type, example: str) -> Type:
             pairs = list(value.items()) if isinstance(value, Mapping) else [()] * (MAX_ENTRIES + 1)
         if len(pairs) > MAX_ENTRIES:
             raise ValueError(f"must be at most {MAX_ENTRIES} names and values, for example {example}")
-        mistakes: list[Mistake] = []
+        invalid_values: list[InvalidValue] = []
         found = tuple(
-            (_read(name, left, folder, str(left), mistakes), _read(entry, right, folder, str(left), mistakes))
+            (
+                _read(name, left, folder, str(left), invalid_values),
+                _read(entry, right, folder, str(left), invalid_values),
+            )
             for left, right in pairs
         )
-        if mistakes:
-            raise Invalid(mistakes)
+        if invalid_values:
+            raise Invalid(invalid_values)
         return found
 
     return Type(read, entry.unit, is_yaml=True)
 
 
-def _read(type: Type, value: Any, folder: Path, step: str | int, mistakes: list[Mistake]) -> Any:
-    """Return the checked value of the key or index `step`, or None after adding to `mistakes`."""
+def _read(type: Type, value: Any, folder: Path, step: str | int, invalid_values: list[InvalidValue]) -> Any:
+    """Return the checked value of the key or index `step`, or None after adding to `invalid_values`."""
     try:
         return type.read(value, folder)
     except Invalid as error:
-        mistakes += [each._replace(path=(step, *each.path)) for each in error.mistakes]
+        invalid_values += [each._replace(path=(step, *each.path)) for each in error.invalid_values]
     except ValueError as error:
-        mistakes.append(Mistake((step,), str(error)))
+        invalid_values.append(InvalidValue((step,), str(error)))
     return None

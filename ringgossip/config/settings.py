@@ -856,7 +856,7 @@ class PeerConfig(Policy):
 
 
 @dataclass(frozen=True, slots=True)
-class Knob:
+class KeyDescription:
     """One key of node.yaml as `ringgossip config` shows it."""
 
     key: str  # the dotted attribute of `PeerConfig`, and the key in JSON
@@ -868,11 +868,11 @@ class Knob:
     reload: bool = False  # whether SIGHUP applies it
 
 
-def knobs() -> Iterator[Knob]:
+def key_descriptions() -> Iterator[KeyDescription]:
     """Yield every key of node.yaml; keys of blocks are dotted."""
     for path in leaves(PeerConfig):
         last = path[-1]
-        yield Knob(
+        yield KeyDescription(
             ".".join(each.attribute for each in path),
             last.type.unit,
             last.meaning,

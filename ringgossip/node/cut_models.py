@@ -12,7 +12,7 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.endings import lacks_end
-from ringgossip.content.kinds.stumps import is_blank, why_stump
+from ringgossip.content.kinds.stumps import is_blank, why_truncated
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.named_paths import is_pointer_name
 from ringgossip.content.parts import (
@@ -31,7 +31,7 @@ from ringgossip.folders.sharing.early import is_log
 from ringgossip.storage.files.folders import scan
 
 
-class Stump(ArtifactRefused):
+class TruncatedSave(ArtifactRefused):
     """A file or folder looks like the remains of an interrupted save."""
 
 
@@ -55,7 +55,7 @@ class _Contents(NamedTuple):
 
 
 def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
-    """Return the attributes `parts` and `file_names` of a save, or raise `Stump`. Blocks."""
+    """Return the attributes `parts` and `file_names` of a save, or raise `TruncatedSave`. Blocks."""
     if expected.name.endswith("/"):
         try:
             files = {entry.path: state for entry, state in scan(source) if entry.is_file}
@@ -63,18 +63,18 @@ def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
             return b"", b""  # The store reports it.
         files = {path: files[path] for path in files if not Path(path).match(SAFETENSORS_TEMPORARY)}
         if expected.is_checkpoint and not files:
-            raise _stump(source, expected, "has only temporary files")
+            raise _truncated(source, expected, "has only temporary files")
         saved = without_notes({path: files[path].st_mtime_ns for path in files}, expected.last_file)
         parts = _check_folder(source, files, saved, expected)
         return parts, file_names_of(saved) if parts else b""
     contents = _read(source)
     if contents.flaw:
-        raise _stump(source, expected, contents.flaw)
+        raise _truncated(source, expected, contents.flaw)
     before = expected.predecessor
     if contents.is_empty and _is_empty_report(expected):
         return b"", b""
     if not contents.has_data and before is not None and not _is_zeros(before):
-        raise _stump(source, expected, f"is empty or has only zeros, unlike {before.key.text}")
+        raise _truncated(source, expected, f"is empty or has only zeros, unlike {before.key.text}")
     if contents.is_empty and not expected.may_be_a_marker:
         raise ArtifactRefused(f"{source} is empty, so it is no version of {expected.name}: narrow `match:`")
     return b"", b""
@@ -98,7 +98,7 @@ def _check_folder(
     for path in saved or files:  # Empty parts would mean unknown.
         contents = _read(top / path)
         if contents.flaw and saved:
-            raise _stump(top, expected, f"is incomplete: {path} {contents.flaw}")
+            raise _truncated(top, expected, f"is incomplete: {path} {contents.flaw}")
         has_data[path] = contents.has_data
     parts = parts_of(has_data) if expected.is_checkpoint else b""
     before = expected.predecessor
@@ -119,13 +119,13 @@ def _check_folder(
     # If some files are still those of the last version, the user has removed the others.
     is_saved_anew = all(state.st_mtime_ns > before.attrs.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, size, before):
-        raise _stump(top, expected, f"lacks files that version {before.sequence} had")
+        raise _truncated(top, expected, f"lacks files that version {before.sequence} had")
     # A version from 0.5.0 has no parts, so only its size shows what is missing.
     is_comparable = parts and not before.attrs.parts and not expected.is_next_run
     if is_saved_anew and is_comparable and not has_data.get(expected.last_file):
         listing = Listing((Entry(path, state.st_size) for path, state in files.items()), before.chunk_size)
         if listing.size < BULK * before.size:
-            raise _stump(top, expected, f"is smaller than version {before.sequence}")
+            raise _truncated(top, expected, f"is smaller than version {before.sequence}")
     return parts
 
 
@@ -138,7 +138,7 @@ def _is_linked_since(top: Path, modified_ns: int) -> bool:
 def _read(path: Path) -> _Contents:
     # The store reports a file that is unreadable or changing, and a torn zip.
     with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
-        flaw = "is truncated" if lacks_end(file, size, path.suffix) else why_stump(file, size)
+        flaw = "is truncated" if lacks_end(file, size, path.suffix) else why_truncated(file, size)
         return _Contents(not is_blank(file, size), flaw, is_empty=size == 0)
     return _Contents()
 
@@ -154,10 +154,10 @@ def _is_zeros(record: Record) -> bool:
     return Manifest(record.size, record.chunk_size, hashes).root == record.root
 
 
-def _stump(source: Path, expected: Expectation, flaw: str) -> Stump:
+def _truncated(source: Path, expected: Expectation, flaw: str) -> TruncatedSave:
     command = quoted("ringgossip", "publish", "models", str(source), "--name", expected.name)
     remedy = f"if it is whole, run `{command}`"
     if expected.predecessor is not None:
         fetch = command_for("wait", "models", expected.predecessor.name)
         remedy = f"`{fetch}` fetches the one before; {remedy}"
-    return Stump(f"{source} {flaw}, so its save seems interrupted; {remedy}")
+    return TruncatedSave(f"{source} {flaw}, so its save seems interrupted; {remedy}")

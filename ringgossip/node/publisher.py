@@ -33,7 +33,7 @@ from ringgossip.folders.statements import NO_STATEMENT, SaveStatements, Statemen
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
-from ringgossip.node.cut_models import Expectation, Stump, check_save
+from ringgossip.node.cut_models import Expectation, TruncatedSave, check_save
 from ringgossip.node.engine import Engine
 from ringgossip.node.pointer_texts import with_named_path
 from ringgossip.node.sharing.selection import shared_names
@@ -357,7 +357,7 @@ class Publisher:
             return prepare()
         try:
             parts, file_names = check_save(Path(what.reading.moved_to or what.source), what.expected)
-        except Stump:
+        except TruncatedSave:
             if known is None or not what.expected.may_be_overridden:
                 raise
             prepared = prepare()

@@ -7,7 +7,7 @@ from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
 from ringgossip.folders.mirror.joint_steps import with_other_machines
-from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
 from ringgossip.folders.mirror.resuming import broken_step_of, resume_points
 from tests.helpers.artifacts import Origin, manifest_of
 
@@ -108,16 +108,17 @@ def test_file_inside_a_step_is_no_pointer_to_a_broken_one():
 
 
 @pytest.mark.parametrize(
-    ("deleted", "standing"), [("s1/rank0", Standing.REPLACED), ("s1/scores", Standing.NO_SUCCESSOR)]
+    ("deleted", "state"),
+    [("s1/rank0", ReplacementState.REPLACED), ("s1/scores", ReplacementState.NO_SUCCESSOR)],
 )
-def test_later_step_replaces_only_the_files_that_the_job_saved(deleted, standing):
+def test_later_step_replaces_only_the_files_that_the_job_saved(deleted, state):
     catalog = Catalog(FIRST + "a:s2/model a:s2/rank0 b:s2/rank1 600 a:s1/scores")
     record = catalog.latest("models", deleted)
     verdict = with_other_machines(
-        Verdict([record], Standing.NO_SUCCESSOR, []),
+        Verdict([record], ReplacementState.NO_SUCCESSOR, []),
         catalog.steps.of(record),
         catalog.steps,
         is_in_folder=lambda file: True,
-        standing_of=lambda files: Standing.REPLACED,
+        state_of=lambda files: ReplacementState.REPLACED,
     )
-    assert verdict.standing is standing
+    assert verdict.state is state

@@ -36,12 +36,12 @@ def is_blank(file: BinaryIO, size: int) -> bool:
     return True
 
 
-def why_stump(file: BinaryIO, size: int) -> str:
+def why_truncated(file: BinaryIO, size: int) -> str:
     """Return what shows that a file is unfinished, or "". A torn zip raises `ArtifactRefused`."""
     file.seek(0)
     head = file.read(len(_ZIP))
     if head == _ZIP:
-        return _why_torch_stump(file, size)
+        return _why_torch_truncated(file, size)
     if head.startswith(_PICKLES) and _is_cut_pickle(file, size):
         return "is a pickle without its end"
     if has_cut_objects(file, size):
@@ -50,7 +50,7 @@ def why_stump(file: BinaryIO, size: int) -> str:
     return f"has {size} of the {needed} bytes that its header states" if size < needed else ""
 
 
-def _why_torch_stump(file: BinaryIO, size: int) -> str:
+def _why_torch_truncated(file: BinaryIO, size: int) -> str:
     # All members are in one folder, which is named after the file.
     members = {member.name.partition("/")[2]: member for member in read_directory(file, size)}
     if "version" in members and members.keys() <= _TORCH_TRAILER:

@@ -25,7 +25,7 @@ _REWRITES: Final = 4  # A program may write a file such as `latest` two or three
 
 
 @dataclass(slots=True)
-class Habit:
+class ChangeHistory:
     """What has happened to one file since it was found."""
 
     first: Signature  # its size, times and inode at `grows_since`

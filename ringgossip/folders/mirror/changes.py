@@ -2,8 +2,8 @@
 
 A *save* is the set of files that a program writes together, such as a model and its optimizer state. Logs,
 databases and *deliveries* (other nodes' files that `deliver:` has put here) change too, but belong to no
-save. Otherwise a growing `train.log` would make a save seem to go on for ever. A file's `Habit` counts its
-appends and rewrites, by which a log is recognised.
+save. Otherwise a growing `train.log` would make a save seem to go on for ever. A file's `ChangeHistory`
+counts its appends and rewrites, by which a log is recognised.
 
 A *pattern* is a path with its numbers and ids masked, such as `step-#/rank#.pt`. `settling.seen` has each
 file's `signature` (size, times and inode), and as `done` the signature with which it was last published or
@@ -17,7 +17,7 @@ from typing import NamedTuple
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.signature import Signature
 from ringgossip.content.order import pattern_of
-from ringgossip.folders.mirror.bystanders import Habit
+from ringgossip.folders.mirror.bystanders import ChangeHistory
 from ringgossip.folders.mirror.usual import MAX_PATTERNS, Shape, shape_of
 from ringgossip.folders.sharing.folders import PARTLY_DELETED
 from ringgossip.folders.sharing.reading import Evidence
@@ -29,7 +29,7 @@ class Difference(NamedTuple):
 
     changed: list[str]  # including the new ones
     preexisting: list[str]  # the new ones that were saved before the start
-    gone: dict[str, Habit]
+    gone: dict[str, ChangeHistory]
 
 
 class Changes:
@@ -37,29 +37,29 @@ class Changes:
 
     def __init__(self, settling: Settling) -> None:
         self._settling = settling
-        self._marks = settling.scanner  # the last scan's findings, such as which files have a writer
+        self._findings = settling.scanner  # the last scan's findings, such as which files have a writer
         self._settle = settling.share.settle_seconds
         self.states: dict[str, Signature] = {}  # as of the last scan
-        self.habits: dict[str, Habit] = {}
+        self.histories: dict[str, ChangeHistory] = {}
         self.was_open: Collection[str] = ()  # for writing, in the scan before the last
         self._is_open: Collection[str] = ()
         self._closed_patterns: dict[str, None] = {}  # of the files that were published without a writer
 
     def scanned(self, now: float) -> Difference:
-        """Compare the scan that `Settling` has just processed with the last, and update each `Habit`."""
+        """Compare the scan that `Settling` has just processed with the last, and update the histories."""
         seen = self._settling.seen
         before, self.states = self.states, {name: file.signature for name, file in seen.items()}
-        self.was_open, self._is_open = self._is_open, self._marks.being_written
+        self.was_open, self._is_open = self._is_open, self._findings.being_written
         changed = [name for name, state in self.states.items() if not _is_same(before.get(name), state)]
         for name in changed:
-            habit = self.habits.setdefault(name, Habit(self.states[name], now))
+            history = self.histories.setdefault(name, ChangeHistory(self.states[name], now))
             if name in before:
                 was_closed = name not in self.was_open
-                habit.changed(before[name], self.states[name], now, self._settle, was_closed=was_closed)
+                history.changed(before[name], self.states[name], now, self._settle, was_closed=was_closed)
         return Difference(
             changed=changed,
             preexisting=[name for name in changed if name not in before and seen[name].preexisting],
-            gone={name: self.habits.pop(name) for name in before if name not in seen},
+            gone={name: self.histories.pop(name) for name in before if name not in seen},
         )
 
     def recognise_logs(self, names: Iterable[str], now: float) -> None:
@@ -67,16 +67,18 @@ class Changes:
         share = self._settling.share
         for name in filterfalse(self._is_delivered_or_pruned, names):
             seen = self._settling.seen[name]
-            habit = self.habits[name]
-            if name not in self._marks.may_be_logs:
+            history = self.histories[name]
+            if name not in self._findings.may_be_logs:
                 # The file is either published as it is, or has a checkpoint's format. A log stays one only in
                 # the first case: an empty file that looked like a log may have got a checkpoint's header.
-                habit.is_log &= seen.done == seen.signature
-            elif not habit.is_log:
+                history.is_log &= seen.done == seen.signature
+            elif not history.is_log:
                 # Staying open suggests a log. But if the program has closed `step-5.bin`, an open
                 # `step-6.bin` is a checkpoint whose writer has paused.
-                is_open = name in self._marks.being_written and pattern_of(name) not in self._closed_patterns
-                habit.is_log = habit.looks_like_a_log(seen.signature, now, share, is_open=is_open)
+                is_open = (
+                    name in self._findings.being_written and pattern_of(name) not in self._closed_patterns
+                )
+                history.is_log = history.looks_like_a_log(seen.signature, now, share, is_open=is_open)
 
     def note_sent_closed(self, name: str) -> None:
         """Note that a file was published without a writer, so the program closes such files."""
@@ -86,23 +88,25 @@ class Changes:
 
     @property
     def logs(self) -> set[str]:
-        return {name for name, habit in self.habits.items() if habit.is_log}
+        return {name for name, history in self.histories.items() if history.is_log}
 
     def goes_alone(self, name: str) -> bool:
         """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""
-        is_database = name in self._marks.databases or self._settling.seen[name].evidence is Evidence.SNAPSHOT
-        return self._is_delivered_or_pruned(name) or self.habits[name].is_log or is_database
+        is_database = (
+            name in self._findings.databases or self._settling.seen[name].evidence is Evidence.SNAPSHOT
+        )
+        return self._is_delivered_or_pruned(name) or self.histories[name].is_log or is_database
 
     def _is_delivered_or_pruned(self, name: str) -> bool:
         """Return whether a name changed only by a delivery, or because files inside it were deleted.
 
         For example, the trainer verl deletes `actor/` from an older checkpoint folder in each save.
         """
-        return name in self._marks.deliveries or self._settling.unfinished.get(name) == PARTLY_DELETED
+        return name in self._findings.deliveries or self._settling.unfinished.get(name) == PARTLY_DELETED
 
     def shape(self, names: Iterable[str]) -> Shape:
         """Count files by pattern, including those inside a folder that is one artifact."""
-        return shape_of(path for name in names for path in self._marks.paths_of(name))
+        return shape_of(path for name in names for path in self._findings.paths_of(name))
 
     def has_settled(self, name: str, now: float) -> bool:
         """Return whether a file has been unchanged for the settle time."""
@@ -115,9 +119,9 @@ class Changes:
         open for writing and this entry's settings accept that as evidence.
         """
         seen = self._settling.seen[name]
-        if self._marks.is_marked(name, seen.signature):
+        if self._findings.is_marked(name, seen.signature):
             return True
-        return self._settling.share.finishes_early and name in self._marks.without_writer
+        return self._settling.share.finishes_early and name in self._findings.without_writer
 
     def has_paused_writer(self, name: str) -> bool:
         """Return whether a file is open for writing, and seems to be only partly written.
@@ -127,7 +131,9 @@ class Changes:
         """
         seen = self._settling.seen[name]
         is_shorter = seen.done is not None and seen.signature.size < seen.done.size
-        return name in self._marks.being_written and (is_shorter or pattern_of(name) in self._closed_patterns)
+        return name in self._findings.being_written and (
+            is_shorter or pattern_of(name) in self._closed_patterns
+        )
 
 
 def _is_same(old: Signature | None, new: Signature) -> bool:

@@ -7,7 +7,7 @@ beside an old optimizer. So a truncated file *holds* back its *partners*: the fi
 Earlier *saves*, the sets of files that the program wrote together, show which those are. Names change from
 save to save, so they are compared by *pattern*: the path with its numbers and ids masked. A `Shape` is a
 `Counter` of patterns, such as one `model-#.pt` and one `optimizer-#.pt`. `expected_with(shape)` returns the
-shape that recent saves with these patterns had in common; it is empty if there were none. `usual <= shape`
+shape that recent saves with these patterns had in common; it is empty if there were none. `expected <= shape`
 then means that `shape` has enough files of each pattern for a complete save.
 
 `unsent.saves` maps each changed file that is not sent yet to its save, and `save.files` maps each file of a
@@ -35,7 +35,7 @@ class Holds:
         self._changes = changes
         self._unsent = unsent
         self._learner = learner
-        self._usual = learner.usual
+        self._expected = learner.expected
         # For each pattern whose partners are unknown: the first save in which such a file was truncated.
         self._first_cuts: dict[str, Save] = {}
 
@@ -62,7 +62,7 @@ class Holds:
         save.cut.add(cut)
         # After a restart, only the published records show what is usual.
         self._learner.catch_up()
-        if not self._usual.expected_with(save.files[cut]):
+        if not self._expected.expected_with(save.files[cut]):
             first = self._first_cuts.get(pattern_of(cut), save)
             put_newest(self._first_cuts, pattern_of(cut), first, MAX_PATTERNS)
 
@@ -73,12 +73,12 @@ class Holds:
         it holds all of its save, but only the first time: a file may fail its check in every save, and
         nothing would ever be sent.
         """
-        if usual := self._usual.expected_with(save.files[cut]):
+        if expected := self._expected.expected_with(save.files[cut]):
             intact = {name: shape for name, shape in save.files.items() if not self._unsent.is_cut(name)}
             # There are enough intact files for a whole save, so several saves have run together.
-            if usual <= total(intact.values()):
-                return self._left_over_before(cut, intact, usual)
-            return self._unsent_beside(cut, usual)
+            if expected <= total(intact.values()):
+                return self._left_over_before(cut, intact, expected)
+            return self._unsent_beside(cut, expected)
         is_first = self._first_cuts[pattern_of(cut)] is save
         partners = self._unsent_beside(cut, save.shape) if is_first else []
         # A name with a final slash is a folder that is sent as a unit, and is a whole checkpoint. So a
@@ -96,7 +96,7 @@ class Holds:
             if cut in save.files and not patterns.keys().isdisjoint(save.files.get(name, ()))
         ]
 
-    def _left_over_before(self, cut: str, intact: Mapping[str, Shape], usual: Shape) -> list[str]:
+    def _left_over_before(self, cut: str, intact: Mapping[str, Shape], expected: Shape) -> list[str]:
         """Return the partners of `cut` among the `intact` files of several saves that were taken for one.
 
         A program saves step 2, is killed while it writes `optimizer-3`, restarts and saves step 4, all with
@@ -107,8 +107,8 @@ class Holds:
         older = [name for name in intact if name in self._changes.states and modified(name) <= modified(cut)]
         # Divide them into saves of the usual shape, and take the last if it is incomplete. Of `model-2`,
         # `optimizer-2` and `model-3`, that is `model-3`.
-        left_over = last_part({name: intact[name] for name in sorted(older, key=modified)}, usual)
+        left_over = last_part({name: intact[name] for name in sorted(older, key=modified)}, expected)
         # Hold it only if the other files make a whole save without it. Otherwise it is part of the only whole
         # save here, which must be sent.
         others = total(shape for name, shape in intact.items() if name not in left_over)
-        return [name for name in left_over if name in self._unsent.saves] if usual <= others else []
+        return [name for name in left_over if name in self._unsent.saves] if expected <= others else []

@@ -6,8 +6,8 @@ both to resume. Such a checkpoint folder is a *joint step*, and each machine's f
 - If each machine publishes `step-5/` as one artifact, readers get only one share. `must_merge` detects that.
 - If A deletes its share, other nodes keep their copies until both shares of `step-6/` have a copy.
 
-A `Verdict` has deleted files, the later files that take their place (*successors*), and a `Standing`. From
-the lowest and best, the successors have a copy elsewhere, are unsent, were deleted too, or do not exist.
+A `Verdict` has deleted files, the later files that take their place (*successors*), and a `ReplacementState`.
+From the lowest and best, the successors have a copy elsewhere, are unsent, were deleted too, or do not exist.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.record import Record
 from ringgossip.content.steps import SAME_STEP, Step, Steps
-from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
 
 
 def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
@@ -59,7 +59,7 @@ def with_other_machines(
     steps: Steps,
     *,
     is_in_folder: Callable[[Record], bool],
-    standing_of: Callable[[Iterable[Record]], Standing],
+    state_of: Callable[[Iterable[Record]], ReplacementState],
 ) -> Verdict:
     """Judge deleted files of a step by the later steps of all machines, instead of by our own files.
 
@@ -69,19 +69,19 @@ def with_other_machines(
     If a job goes on with fewer ranks from `step-6/`, that step stays with the last full one, `step-5/`. It
     shows new readers that the equally small steps after it are complete.
 
-    `is_in_folder` says whether our folder has a file, and `standing_of` rates a later step's files.
+    `is_in_folder` says whether our folder has a file, and `state_of` rates a later step's files.
     """
     # `saved` has the files that the job itself wrote. A later step does not replace other files, such as an
     # evaluator's results, unless they have successors of their own.
-    lacks_successors = verdict.standing > Standing.SUCCESSOR_UNSENT
+    lacks_successors = verdict.state > ReplacementState.SUCCESSOR_UNSENT
     if lacks_successors and not {*verdict.records} <= {*step.saved}:
         return verdict
     # The later steps that have a counterpart for every file of this one, the oldest first.
     full = steps.replacing(step, verdict.successors)
     if not any(is_in_folder(file) for other in full for file in other.saved):
-        return verdict._replace(standing=Standing.NO_SUCCESSOR)
+        return verdict._replace(state=ReplacementState.NO_SUCCESSOR)
     # The successors are the same author's files in the nearest of them, or else all of its files.
     share = [file for file in full[0].saved if file.origin == verdict.records[0].origin] or full[0].saved
     # The best standing counts: one later step that is fully copied is enough.
-    standing = min(standing_of(other.saved) for other in full)
-    return Verdict(verdict.records, standing, sorted(share, key=lambda file: -file.size))
+    state = min(state_of(other.saved) for other in full)
+    return Verdict(verdict.records, state, sorted(share, key=lambda file: -file.size))

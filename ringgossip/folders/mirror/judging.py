@@ -7,7 +7,8 @@ expire everywhere. After `rm -r`, or a save that was killed halfway, the other n
 its numbers and ids masked. If no names match, later files with nearly as many bytes can be the successors.
 
 A *save* is the set of files that a program writes together, such as a model and its optimizer state. Files
-that were saved together and deleted together get one `Verdict`. Its `Standing` is, from the lowest and best:
+that were saved together and deleted together get one `Verdict`. Its `ReplacementState` is, from the lowest
+and best:
 
 - `REPLACED`: another node or the bucket has successors;
 - `SUCCESSOR_UNSENT`: successors exist, but only here;
@@ -31,7 +32,7 @@ from ringgossip.content.steps import Step
 from ringgossip.folders.mirror.absences import GRACE, Absences
 from ringgossip.folders.mirror.additions import Additions
 from ringgossip.folders.mirror.joint_steps import step_of_deleted, with_other_machines
-from ringgossip.folders.mirror.replacing import File, LaterSaves, Standing, Verdict
+from ringgossip.folders.mirror.replacing import File, LaterSaves, ReplacementState, Verdict
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.kinds import KINDS
@@ -39,7 +40,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose
 
 
-class Judge:
+class DeletionPolicy:
     """Gives the verdicts on the deletions from one mirrored folder."""
 
     def __init__(self, share: ShareFolder, core: PeerCore, absences: Absences) -> None:
@@ -64,7 +65,7 @@ class Judge:
 
     # --- whether deleted files are replaced -------------------------------------------------------
 
-    def judge(self, settling: Settling, deleted: list[Record], now: float) -> list[Verdict]:
+    def decide(self, settling: Settling, deleted: list[Record], now: float) -> list[Verdict]:
         """Return a verdict for each group of files that were saved together and deleted together.
 
         Also marks the deletions that took several saves at once, for `is_outside_a_save`.
@@ -102,7 +103,7 @@ class Judge:
         for (_author, _added_at, save, _moment), gone in groups.items():
             verdict = (since_start if save is None else later).by_pattern(gone)
             deletion = self._absences.deleted[gone[0].record.name]
-            has_successors_in_folder = verdict.standing <= Standing.SUCCESSOR_UNSENT
+            has_successors_in_folder = verdict.state <= ReplacementState.SUCCESSOR_UNSENT
             if has_successors_in_folder or save is None:
                 yield verdict
                 continue
@@ -118,8 +119,8 @@ class Judge:
         """Return the verdict for files whose `successors` were found by size and not by pattern."""
         current = (self._query.record(record.key) or record for record in successors)
         is_copied = all(record.attrs.expired or self.is_copied(record) for record in current)
-        standing = Standing.REPLACED if is_copied else Standing.SUCCESSOR_UNSENT
-        return Verdict(verdict.records, standing, successors, is_by_pattern=False)
+        state = ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT
+        return Verdict(verdict.records, state, successors, is_by_pattern=False)
 
     def _file(self, record: Record) -> File:
         """Return the facts about a record that `LaterSaves` needs, noting when it was added if it is new."""
@@ -152,7 +153,7 @@ class Judge:
         A trainer deletes step 5 to make room, and is killed while it writes step 6. Step 5 has no successor,
         yet a later file has its pattern. It is the checkpoint to resume from.
         """
-        last = [verdict.records for verdict in verdicts if verdict.standing is Standing.NO_SUCCESSOR]
+        last = [verdict.records for verdict in verdicts if verdict.state is ReplacementState.NO_SUCCESSOR]
         if not last:
             return []
         latest: dict[str, float] = {}  # by pattern
@@ -182,21 +183,21 @@ class Judge:
         with its files unsent, that step is no successor at all.
         """
 
-        def standing_of(files: Iterable[Record]) -> Standing:
+        def state_of(files: Iterable[Record]) -> ReplacementState:
             unsent = [file for file in files if not self.is_copied(file)]
             if not all(self._query.is_living(file.origin, now) for file in unsent):
-                return Standing.NO_SUCCESSOR
-            return Standing.SUCCESSOR_UNSENT if unsent else Standing.REPLACED
+                return ReplacementState.NO_SUCCESSOR
+            return ReplacementState.SUCCESSOR_UNSENT if unsent else ReplacementState.REPLACED
 
         def is_in_folder(file: Record) -> bool:
             return self._record_on_disk(settling, file.name) is not None
 
         # Deleted while the peer was down, and without a successor here: the folder may be from a backup.
         was_down = self._absences.deleted[verdict.records[0].name].save is None
-        if was_down and verdict.standing > Standing.SUCCESSOR_UNSENT:
+        if was_down and verdict.state > ReplacementState.SUCCESSOR_UNSENT:
             return verdict
         steps = self._query.steps
-        return with_other_machines(verdict, step, steps, is_in_folder=is_in_folder, standing_of=standing_of)
+        return with_other_machines(verdict, step, steps, is_in_folder=is_in_folder, state_of=state_of)
 
     # --- whether they may end ---------------------------------------------------------------------
 
@@ -215,12 +216,12 @@ class Judge:
         # after a kill the deletion is no rotation, and other nodes keep step 5 for longer.
         if self._is_writing_successors(settling, verdict, now):
             return False
-        if verdict.standing is Standing.REPLACED and self._is_rotation(verdict):
+        if verdict.state is ReplacementState.REPLACED and self._is_rotation(verdict):
             return True
         if now < self._absences.deleted_at(verdict) + GRACE:
             return False
-        if verdict.standing is not Standing.SUCCESSOR_UNSENT:
-            return verdict.standing is Standing.REPLACED
+        if verdict.state is not ReplacementState.SUCCESSOR_UNSENT:
+            return verdict.state is ReplacementState.REPLACED
         # The trainer saves faster than we can send. Skip this checkpoint, or a slow node would fall ever
         # further behind.
         is_downloading = any(self._query.is_pulled(record.root) for record in verdict.records)
@@ -261,7 +262,7 @@ class Judge:
         record = verdict.records[0]
         if record.origin == self._core.name:
             return False
-        return verdict.standing is not Standing.REPLACED or self.is_outside_a_save(settling, verdict)
+        return verdict.state is not ReplacementState.REPLACED or self.is_outside_a_save(settling, verdict)
 
     def is_outside_a_save(self, settling: Settling, verdict: Verdict) -> bool:
         """Return whether these files were deleted without a complete save that we observed.

@@ -1,8 +1,8 @@
 """Choose the examples from which a mirror learns which files a complete save has.
 
 A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-*shape* counts files by *pattern*: their path with its numbers and ids masked. `Usual` keeps the shapes of
-recent saves, so that the mirror can send the next one as soon as it has the same files.
+*shape* counts files by *pattern*: their path with its numbers and ids masked. `ExpectedFiles` keeps the
+shapes of recent saves, so that the mirror can send the next one as soon as it has the same files.
 
 The examples are the saves that the mirror has observed. After a restart or a failover it has observed none,
 so it reconstructs them from the *catalog*, the cluster's records of published files.
@@ -14,12 +14,12 @@ from ringgossip.content.record import Record
 from ringgossip.folders.mirror.changes import Changes
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import Usual
+from ringgossip.folders.mirror.usual import ExpectedFiles
 from ringgossip.folders.sharing.settling import Settling
 
 
 class Learner:
-    """Gives `usual` its examples. `listed` returns the catalog's mirrored records; `node` is our name."""
+    """Gives `expected` its examples. `listed` returns the catalog's mirrored records; `node` is our name."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Learner:
         self._listed = listed
         self._node = node
         self._is_caught_up = False
-        self.usual = Usual()
+        self.expected = ExpectedFiles()
 
     def learn(self, save: Save) -> None:
         """Take a save that is over as an example, unless it has a truncated file or is really many saves.
@@ -47,7 +47,7 @@ class Learner:
         is_many_saves = save.is_endless and save.paused >= LONGEST_WAIT / 2
         # `cut` has its truncated files.
         if save.files and not (save.cut or is_many_saves):
-            self.usual.learn(save.shape)
+            self.expected.learn(save.shape)
 
     def expect_records(self) -> None:
         """Note that the catalog may get examples that we have not read."""
@@ -76,25 +76,25 @@ class Learner:
             # closes such files: if one of this pattern stays open later, it is half written, and not a log.
             if record.attrs.partners:
                 self._changes.note_sent_closed(record.name)
-            habit = self._changes.habits.get(record.name)
+            history = self._changes.histories.get(record.name)
             # A record does not list the files in a folder, so its shape is unknown unless our scan has it.
             is_unknown_folder = record.name.endswith("/") and record.name not in self._changes.states
-            if not (is_unknown_folder or (habit and (habit.is_log or habit.is_restless))):
+            if not (is_unknown_folder or (history and (history.is_log or history.is_restless))):
                 by_author.setdefault(record.origin, {})[record.name] = finished[record]
         # Two rounds: our own saves, and then those of all other authors, for patterns that are still unknown.
         # A machine that joins a job thus expects the files that the job's other machines have in common.
         for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
             saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
             shapes = [self._changes.shape(names) for names in saves]
-            # `Usual` takes a single smaller save among several larger ones for an interrupted one. Rank 0 may
-            # have many saves with extra files, and rank 1 just one without, so it would expect the extra
-            # files from us. To prevent that, count each distinct shape once.
+            # `ExpectedFiles` takes a single smaller save among several larger ones for an interrupted one.
+            # Rank 0 may have many saves with extra files, and rank 1 just one without, so it would expect the
+            # extra files from us. To prevent that, count each distinct shape once.
             if len(authors) > 1:
                 shapes = list({frozenset(shape.items()): shape for shape in shapes}.values())
             # Choose them all first: learning one makes its patterns known.
-            unknown = [shape for shape in shapes if not any(map(self.usual.examples, shape))]
+            unknown = [shape for shape in shapes if not any(map(self.expected.examples, shape))]
             for shape in unknown:
-                self.usual.learn(shape)
+                self.expected.learn(shape)
 
 
 def _finishing_times(records: list[Record]) -> dict[Record, int]:

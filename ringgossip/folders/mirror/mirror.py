@@ -6,7 +6,7 @@ withdrawal that makes it expire on all nodes. After `rm -r`, no successor remain
 
 We also decide when to release *our copy*, usually a descriptor that keeps the deleted file open.
 
-| `Standing` | the deleted file | its name ends | our copy |
+| `ReplacementState` | the deleted file | its name ends | our copy |
 |---|---|---|---|
 | `REPLACED` | is replaced | now | is released with the name |
 | `SUCCESSOR_UNSENT` | has a successor that is only here | if it was never sent | is released once idle |
@@ -17,7 +17,7 @@ In the second row, the trainer saves faster than we can send. If a file of the d
 other node, and none is downloading that save, they should fetch its successor instead. A file that was only
 renamed ends once it is safe under its new name.
 
-Files that were saved together and deleted together get one `Verdict`, whose `standing` is their row in this
+Files that were saved together and deleted together get one `Verdict`, whose `state` is their row in this
 table. Each name still gets its own withdrawal: expiring everything up to `step-5.pt` would also end an older
 checkpoint that the trainer keeps as its best.
 
@@ -36,10 +36,10 @@ from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
 from ringgossip.folders.endings import Replaced, end_of
 from ringgossip.folders.mirror.absences import Absences
-from ringgossip.folders.mirror.judging import Judge
+from ringgossip.folders.mirror.judging import DeletionPolicy
 from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, REASONS, MirrorReport
 from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_save
-from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.protocol.peer import PeerCore
@@ -64,8 +64,8 @@ class Mirror:
         self._core = core
         self._query = core.query
         self.absences = Absences(share, core=core, listed=listed)
-        self._judge = Judge(share, core, self.absences)
-        self._copies = OwnCopies(share, core.query, self.absences, self._judge)
+        self._policy = DeletionPolicy(share, core, self.absences)
+        self._copies = OwnCopies(share, core.query, self.absences, self._policy)
         self._report = MirrorReport(share, self.absences)
         self.problems = self._report.problems
         self._due = -math.inf
@@ -99,7 +99,7 @@ class Mirror:
             self.absences.note_deletions(missing, save or Save(), now)
         if self._share.mirror:
             # Note which save has added each file. That decides later which can succeed which.
-            self._judge.scanned(settling, missing, save)
+            self._policy.scanned(settling, missing, save)
         if now < self._due:
             return Decisions(ends=[], releases=[])
         self._due = now + (len(self.absences.known) + len(self.absences.deleted)) / _NAMES_PER_SECOND
@@ -128,43 +128,43 @@ class Mirror:
         - Another author's file stays unless a save has deleted it.
         - Our part of a checkpoint of several machines is not released when idle.
         """
-        judge = self._judge
+        policy = self._policy
         pointers = self._pointers_by_target(settling)
         ours = (record for record in deleted if record.origin == self._core.name)
-        renamed = [record for record in ours if judge.is_renamed(settling, record)]
+        renamed = [record for record in ours if policy.is_renamed(settling, record)]
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
         # `unseen` names were published without `mirror`, and this mirror has never found their files. The
         # user may have offloaded them, so their absence ends nothing.
         to_judge = [
             record for record in deleted if record not in ends and record.name not in self.absences.unseen
         ]
-        verdicts = judge.judge(settling, to_judge, now)
+        verdicts = policy.decide(settling, to_judge, now)
         # A trainer deletes step 5 to make room, and is killed while it writes step 6. It needs step 5 back.
-        self.last_good = judge.before_interrupted_saves(settling, verdicts)
+        self.last_good = policy.before_interrupted_saves(settling, verdicts)
         idle: list[Record] = []
         for verdict in verdicts:
-            joint_step = judge.joint_step(settling, verdict)
+            joint_step = policy.joint_step(settling, verdict)
             if joint_step is not None:
                 # Several machines have each saved their part of a folder such as `step-5/`. A copy of our
                 # part of `step-6/` is not enough to replace it: every machine's part needs a copy.
-                verdict = judge.with_other_machines(settling, verdict, joint_step, now)
+                verdict = policy.with_other_machines(settling, verdict, joint_step, now)
             # A copy is not idle while it is downloaded, may be a delta base, or has no successor.
             self._copies.note_use(verdict, now)
             if _is_named(verdict.records, pointers):
                 self._report.hold(verdict, NAMED, now)
-            elif judge.may_end(settling, verdict, now) and not judge.may_be_a_mistake(settling, verdict):
+            elif policy.may_end(settling, verdict, now) and not policy.may_be_a_mistake(settling, verdict):
                 # `may_end` is the table's third column. `may_be_a_mistake` protects another author's files,
                 # unless a save has deleted and replaced them. Our own files end even if they were deleted by
                 # hand or while the peer was down, but that is no rotation: see `_end`.
-                is_rotation = not judge.is_outside_a_save(settling, verdict)
+                is_rotation = not policy.is_outside_a_save(settling, verdict)
                 ends |= {record: _end(record, verdict, is_rotation=is_rotation) for record in verdict.records}
-            elif verdict.standing is Standing.REPLACED:
+            elif verdict.state is ReplacementState.REPLACED:
                 # A user has deleted a lost trainer's checkpoint by hand, say: it stays, so report it. Other
                 # replaced files only wait, for a few seconds or for the save in progress.
-                if judge.may_be_a_mistake(settling, verdict):
+                if policy.may_be_a_mistake(settling, verdict):
                     self._report.hold(verdict, NOT_OURS, now)
             elif joint_step is None:
-                self._report.hold(verdict, REASONS[verdict.standing], now)
+                self._report.hold(verdict, REASONS[verdict.state], now)
                 if self._copies.is_idle(verdict, now):
                     idle += verdict.records
             else:
@@ -193,10 +193,10 @@ class Mirror:
         We and machine B each save half of `step-5/`, and our trainer deletes our half. B's copy of it is not
         enough: if B fails before it has sent its half of `step-6/`, the job must resume from `step-5/`.
         """
-        self._report.hold(verdict, REASONS[verdict.standing], now)
+        self._report.hold(verdict, REASONS[verdict.state], now)
         ours = list(filter(self._query.is_ours, verdict.records))
         self.needed_by_job.update(ours)
-        if verdict.standing is Standing.NO_SUCCESSOR:
+        if verdict.state is ReplacementState.NO_SUCCESSOR:
             self.stranded += filterfalse(self._query.is_held_elsewhere, ours)
 
     def _pointers_by_target(self, settling: Settling) -> dict[str, set[ArtifactKey]]:

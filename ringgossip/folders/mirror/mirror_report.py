@@ -16,7 +16,7 @@ from ringgossip._base.text import command_for, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.absences import Absences
-from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.folders import PARTLY_DELETED
 from ringgossip.folders.sharing.settling import Settling
@@ -31,9 +31,9 @@ NAMED: Final = "a pointer names them"
 NOT_OURS: Final = "their author is gone, and no save deleted them"
 _UNREPLACED: Final = "no later save in the folder replaces them"
 REASONS: Final = {
-    Standing.SUCCESSOR_UNSENT: "their successors still need a copy on another node",
-    Standing.SUCCESSOR_DELETED: _UNREPLACED,
-    Standing.NO_SUCCESSOR: _UNREPLACED,
+    ReplacementState.SUCCESSOR_UNSENT: "their successors still need a copy on another node",
+    ReplacementState.SUCCESSOR_DELETED: _UNREPLACED,
+    ReplacementState.NO_SUCCESSOR: _UNREPLACED,
 }
 
 
@@ -54,7 +54,7 @@ class MirrorReport:
 
     def hold(self, verdict: Verdict, reason: str, now: float) -> None:
         """Note why the deleted files of a verdict stay in the cluster. A short wait is not reported."""
-        is_usual = reason == REASONS[Standing.SUCCESSOR_UNSENT]
+        is_usual = reason == REASONS[ReplacementState.SUCCESSOR_UNSENT]
         if now >= self._absences.deleted_at(verdict) + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
             self._held.setdefault(reason, []).extend(record.name for record in verdict.records)
 

@@ -17,8 +17,8 @@ from typing import Final
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.absences import GRACE, Absences
-from ringgossip.folders.mirror.judging import Judge
-from ringgossip.folders.mirror.replacing import Standing, Verdict
+from ringgossip.folders.mirror.judging import DeletionPolicy
+from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
 from ringgossip.folders.mirror.save import by_quiet_moments
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.protocol.peer.queries import Queries
@@ -29,11 +29,13 @@ _GROWTH: Final = 1.25  # The next save may be this much larger than the last one
 class OwnCopies:
     """Our copies of what was deleted from one mirrored folder."""
 
-    def __init__(self, share: ShareFolder, query: Queries, absences: Absences, judge: Judge) -> None:
+    def __init__(
+        self, share: ShareFolder, query: Queries, absences: Absences, policy: DeletionPolicy
+    ) -> None:
         self._share = share
         self._query = query
         self._absences = absences
-        self._judge = judge
+        self._policy = policy
         # Versions whose names have expired, but which we still hold, as we do while a node downloads them.
         self.ending: dict[Record, None] = {}
 
@@ -54,8 +56,8 @@ class OwnCopies:
         is_successor_arriving = any(self._query.is_pulled(record.root) for record in verdict.successors)
         for record in verdict.records:
             # Only a receiver that has the old version can use a delta, so that must have a copy elsewhere.
-            is_delta_base = is_successor_arriving and self._judge.is_copied(record)
-            is_last_whole = verdict.standing is Standing.NO_SUCCESSOR
+            is_delta_base = is_successor_arriving and self._policy.is_copied(record)
+            is_last_whole = verdict.state is ReplacementState.NO_SUCCESSOR
             if is_last_whole or is_delta_base or self._query.is_pulled(record.root):
                 self._absences.deleted[record.name].used_at = now
 

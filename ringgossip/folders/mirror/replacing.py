@@ -27,7 +27,7 @@ from ringgossip.content.record import Record
 from ringgossip.folders.mirror.usual import Shape, shape_of
 
 
-class Standing(IntEnum):
+class ReplacementState(IntEnum):
     """How far deleted files are from being replaced."""
 
     REPLACED = auto()  # Another node or the bucket has successors.
@@ -51,7 +51,7 @@ class Verdict(NamedTuple):
     """The standing of deleted files that expire together."""
 
     records: list[Record]
-    standing: Standing
+    state: ReplacementState
     successors: list[Record]  # of the nearest save, so that a slow reader can follow them; the largest first
     is_by_pattern: bool = True
 
@@ -125,9 +125,15 @@ class LaterSaves:
         records = [file.record for file in gone]
         nearest = _largest_first(self._all.successors(gone))
         if not self._present.successors(gone):
-            return Verdict(records, Standing.SUCCESSOR_DELETED if nearest else Standing.NO_SUCCESSOR, nearest)
+            return Verdict(
+                records,
+                ReplacementState.SUCCESSOR_DELETED if nearest else ReplacementState.NO_SUCCESSOR,
+                nearest,
+            )
         is_copied = self._copied.successors(gone)
-        return Verdict(records, Standing.REPLACED if is_copied else Standing.SUCCESSOR_UNSENT, nearest)
+        return Verdict(
+            records, ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT, nearest
+        )
 
     def by_bytes(self, gone: list[File], saved: Iterable[File], lacking: Shape) -> list[Record]:
         """Return the files that replace deleted ones whose names show no successor; none if none do.

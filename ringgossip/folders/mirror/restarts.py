@@ -33,7 +33,7 @@ class EarlierSaves:
         self._changes = changes
         self._unsent = unsent
         self._learner = learner
-        self._usual = learner.usual
+        self._expected = learner.expected
 
     def reconstruct(self, names: list[str]) -> None:
         """Group the files that were found at startup into saves, and add the unpublished ones to `unsent`.
@@ -60,7 +60,7 @@ class EarlierSaves:
         saves: list[list[str]] = []
         for later in by_quiet_moments({name: self._settling.modified(name) for name in names}, self._settle):
             shape = self._changes.shape(saves[-1] if saves else ())
-            lacking = (self._usual.missing_from(shape)).keys()
+            lacking = (self._expected.missing_from(shape)).keys()
             patterns = self._changes.shape(later).keys()
             # The later files supply a missing pattern, and repeat none of which the save already has enough.
             supplied, repeated = patterns & lacking, patterns & shape.keys()

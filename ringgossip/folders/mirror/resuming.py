@@ -27,7 +27,7 @@ from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.steps import WHOLE_STEP, Step, Steps, numbered_folders
-from ringgossip.folders.mirror.usual import Usual, shape_of
+from ringgossip.folders.mirror.usual import ExpectedFiles, shape_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer.queries import Queries
 
@@ -219,11 +219,11 @@ def incomplete_save_warnings(models: Iterable[Record]) -> dict[Record, str]:
 
 def _lacking(last: list[Record], earlier: list[list[Record]]) -> str:
     """Describe the files that the `last` step lacks compared with the `earlier` ones; "" if none."""
-    usual = Usual()
+    expected = ExpectedFiles()
     for files in earlier:
-        usual.learn(shape_of(file.name for file in files))
+        expected.learn(shape_of(file.name for file in files))
     shape = shape_of(file.name for file in last)
-    if missing := usual.missing_from(shape):
+    if missing := expected.missing_from(shape):
         return f"the usual {names_text(sorted(missing))}"
     # A folder that was published whole has one name, so compare the files inside it with earlier ones.
     alike = (old for files in reversed(earlier) for old in files if pattern_of(old.name) in shape)

@@ -25,7 +25,7 @@ _BETWEEN_SAVES: Final = 0.7  # A pause of at least this fraction of the longest 
 Files = dict[str, Shape]
 
 
-class Rhythm:
+class SaveBoundaries:
     """The recent writes and pauses of one unsent save, which may turn out to be several saves."""
 
     def __init__(self) -> None:

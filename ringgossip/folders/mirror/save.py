@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from ringgossip.content.saves import MAX_SAVE_FILES
-from ringgossip.folders.mirror.rhythm import Rhythm
+from ringgossip.folders.mirror.rhythm import SaveBoundaries
 from ringgossip.folders.mirror.usual import Shape, total
 
 LONGEST_WAIT: Final = 60.0  # seconds for which a save waits for a missing file, or for a quiet moment
@@ -31,7 +31,7 @@ class Save:
     sent_at: float = -math.inf
     lacking: Shape = field(default_factory=Shape)  # the usual files without which it was sent
     cut: set[str] = field(default_factory=set)  # those of `files` that were last seen truncated
-    rhythm: Rhythm = field(default_factory=Rhythm)
+    boundaries: SaveBoundaries = field(default_factory=SaveBoundaries)
     paused: float = 0.0  # seconds between its changes, without those in which a file was being written
     is_endless: bool = False  # Files were sent without a quiet moment, because none came.
     is_preexisting: bool = False  # It was saved before the peer started.
@@ -50,8 +50,8 @@ class Save:
             self.files.pop(folder, None)
             self.sent.pop(folder, None)
         self.cut -= folders
-        # `rhythm` is the history of changes in which repeated saves are sought.
-        self.rhythm.forget(folders)
+        # `boundaries` is the history of changes in which repeated saves are sought.
+        self.boundaries.forget(folders)
 
 
 class Batch(NamedTuple):

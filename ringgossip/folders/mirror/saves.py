@@ -51,10 +51,10 @@ class Saves:
         self._changes = changes = Changes(settling)
         self._unsent = unsent = Unsent(settling)
         self._learner = learner = Learner(settling, changes, unsent, listed, node)
-        self._usual = learner.usual
+        self._expected = learner.expected
         self._earlier = EarlierSaves(settling, changes, unsent, learner)
         self._holds = Holds(settling, changes, unsent, learner)
-        self._schedule = Schedule(settling, changes, unsent, learner.usual)
+        self._schedule = Schedule(settling, changes, unsent, learner.expected)
         self.last_published = Save()
         self.held: dict[str, str] = {}  # name -> reason, for `status`
 
@@ -106,16 +106,16 @@ class Saves:
             self._learner.expect_records()  # Another trainer is at work, and this one may take over.
         # Logs, databases and delivered files belong to no save.
         saved = list(filterfalse(changes.goes_alone, changed))
-        restless = [name for name in saved if changes.habits[name].is_restless]
-        written = [name for name in saved if not changes.habits[name].is_restless]
+        restless = [name for name in saved if changes.histories[name].is_restless]
+        written = [name for name in saved if not changes.histories[name].is_restless]
         # A restless file is tracked with the current save, but is none of the `files` that form its shape.
         self._unsent.saves |= dict.fromkeys(restless, self.current)
         self._forget(gone)
         if any(name in changes.was_open and name not in scanner.being_written for name in written):
             # A writer has just finished. The time that it took must not count as a pause.
-            self.current.rhythm.closed(now)
+            self.current.boundaries.closed(now)
         # A deletion is a change too: a trainer may delete step 5 before it writes step 6.
-        if written or not all(habit.is_restless for habit in gone.values()):
+        if written or not all(history.is_restless for history in gone.values()):
             self._add(written, now)
 
     def _forget(self, gone: Collection[str]) -> None:
@@ -136,8 +136,8 @@ class Saves:
             is_unchanged_since_save = seen.since <= save.changed_at
             if has_recovered and is_unchanged_since_save:
                 save.cut.discard(name)
-            habit = self._changes.habits[name]
-            if habit.is_restless:
+            history = self._changes.histories[name]
+            if history.is_restless:
                 save.files.pop(name, None)
             was_published_or_refused = seen.done == seen.signature
             # A file that has failed its format check stays, to hold back the rest of its save.
@@ -164,14 +164,14 @@ class Saves:
         self._earlier.take_over_recent(shapes)
         self._unsent.saves |= dict.fromkeys(written, self.current)
         # A file that is open in two scans is still being written, and not written again.
-        self.current.rhythm.note(
+        self.current.boundaries.note(
             {name: shapes[name] for name in written if name not in self._changes.was_open}, now
         )
-        if not self.current.sent and (repeated := self.current.rhythm.split(self._changes.states)):
+        if not self.current.sent and (repeated := self.current.boundaries.split(self._changes.states)):
             # The same shape was written twice with no quiet moment, so this was several saves. Learn that
             # shape, and begin a new save with the files written since.
             shape, files = repeated
-            self._usual.learn(shape)
+            self._expected.learn(shape)
             present = {name: files[name] for name in files if name in self._changes.states}
             self._unsent.begin(Save(began_at=now, changed_at=now, files=present))
 
@@ -190,6 +190,6 @@ class Saves:
         unsent = [name for name in save.files if self._unsent.saves.get(name) is save]
         if not written or any(name in written and name in self._changes.was_open for name in unsent):
             return True
-        lacking = self._usual.missing_from(save.shape)
+        lacking = self._expected.missing_from(save.shape)
         is_waiting = bool(unsent) and not any(map(self._unsent.is_cut, unsent))
         return is_waiting and total(written.values()).keys() <= lacking.keys()

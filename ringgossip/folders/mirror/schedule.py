@@ -41,7 +41,7 @@ from ringgossip.folders.mirror.save import (
     within_limit,
 )
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import Shape, Usual, total
+from ringgossip.folders.mirror.usual import ExpectedFiles, Shape, total
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading
 from ringgossip.folders.sharing.settling import Settling
@@ -53,12 +53,12 @@ _MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
 class Schedule:
     """Chooses the batches that one mirror publishes."""
 
-    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, usual: Usual) -> None:
+    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, expected: ExpectedFiles) -> None:
         self._settling = settling
         self._settle = settling.share.settle_seconds
         self._changes = changes
         self._unsent = unsent
-        self._usual = usual
+        self._expected = expected
         self._restless_sent_at = -math.inf
         self.last_sent = Save()
         self.oversized = 0  # the number of files in the last save, if too many for one batch; else 0
@@ -77,7 +77,7 @@ class Schedule:
         restless = [
             name
             for name in self._unsent.saves
-            if self._changes.habits[name].is_restless and self._unsent.is_due(name)
+            if self._changes.histories[name].is_restless and self._unsent.is_due(name)
         ]
         alone = [name for name in ready if name not in self._unsent.saves]
         before_start = list(self._from_before_start(ready, now))
@@ -90,7 +90,7 @@ class Schedule:
                 # The file may not have settled, so declare its present state finished to the store.
                 settling.seen[name].take_as_finished()
                 # A file that every save overwrites must not add up rewrites until it counts as restless.
-                self._changes.habits[name].rewrites = 0
+                self._changes.histories[name].rewrites = 0
         for batch in (*before_start, *current):
             count = len(batch.names) + len(batch.earlier)
             self.oversized = count if count > MAX_SAVE_FILES else 0
@@ -110,7 +110,7 @@ class Schedule:
         saves: dict[Save, list[str]] = {}
         for name in ready:
             save = self._unsent.saves.get(name)
-            if save is None or name in self._unsent.held or self._changes.habits[name].is_restless:
+            if save is None or name in self._unsent.held or self._changes.histories[name].is_restless:
                 continue
             if save.is_preexisting or self._unsent.was_refused(name):
                 saves.setdefault(save if save.is_preexisting else Save(), []).append(name)
@@ -140,7 +140,7 @@ class Schedule:
         due = [
             name
             for name, save in self._unsent.saves.items()
-            if not (save.is_preexisting or self._changes.habits[name].is_restless)
+            if not (save.is_preexisting or self._changes.histories[name].is_restless)
             and self._unsent.is_due(name)
             if not self._unsent.was_refused(name)
         ]
@@ -173,7 +173,7 @@ class Schedule:
         save.sent |= {name: save.files[name] for name in names if name in save.files}
         save.sent_at = now
         save.is_endless |= is_overdue
-        save.lacking = self._usual.missing_from(save.shape)
+        save.lacking = self._expected.missing_from(save.shape)
         self.last_sent = save
         for name in filterfalse(self._settling.scanner.being_written.__contains__, names):
             # The program closes such files, so one of this pattern that is open later is unfinished.
@@ -208,9 +208,9 @@ class Schedule:
         shape = self._unsent.current.shape
         is_flushed = self._settling.flushed_at >= self._unsent.current.began_at
         # `doubt` is the number of earlier saves that suggest a missing file; 1 for a new pattern.
-        if is_flushed or quiet >= self._settle * self._usual.doubt(shape):
+        if is_flushed or quiet >= self._settle * self._expected.doubt(shape):
             return ""
-        return f"it lacks the usual {names_text(sorted(self._usual.missing_from(shape)))}"
+        return f"it lacks the usual {names_text(sorted(self._expected.missing_from(shape)))}"
 
     def _is_complete(self, due: list[str], now: float) -> bool:
         """Return whether the due files are closed, and complete the current save or one of their own."""
@@ -219,7 +219,7 @@ class Schedule:
             return False
         files = self._saved_again(due) or save.files
         shape = total(files.values())
-        return self._usual.doubt(shape) == 0  # It has all usual files, and no new pattern.
+        return self._expected.doubt(shape) == 0  # It has all usual files, and no new pattern.
 
     def _saved_again(self, due: list[str]) -> dict[str, Shape]:
         """Return the files written since the current save was sent, if they repeat a pattern; else {}.
@@ -238,7 +238,7 @@ class Schedule:
         This happens when the program saves faster than the settle time.
         """
         save = self._unsent.current
-        self._usual.learn(total(save.sent.values()))
+        self._expected.learn(total(save.sent.values()))
         self._unsent.begin(Save(began_at=save.sent_at, changed_at=save.changed_at, files=files))
 
     def _is_overdue(self, due: list[str], now: float) -> bool:
@@ -268,7 +268,7 @@ class Schedule:
             return quiet >= self._settle or (quiet >= QUIET_SECONDS and self._changes.is_closed(name))
 
         finished = list(filter(is_finished, due))
-        awaited = self._usual.expected_with(self._changes.shape(set(due).difference(finished)))
+        awaited = self._expected.expected_with(self._changes.shape(set(due).difference(finished)))
         awaited |= self._shape_awaiting_a_file(due, now)
         return [name for name in finished if awaited.keys().isdisjoint(self._changes.shape([name]))]
 
@@ -280,11 +280,15 @@ class Schedule:
         than usual, or adds none for a minute.
         """
         unsent = self._changes.shape(due)  # say, a model and an unrelated plot
-        lacking = self._usual.missing_from(unsent)  # the optimizer
-        usual = self._usual.expected_with(lacking)  # the model and the optimizer, but not the plot
-        written = [name for name in due if not usual.keys().isdisjoint(self._changes.shape([name]))]
+        lacking = self._expected.missing_from(unsent)  # the optimizer
+        expected = self._expected.expected_with(lacking)  # the model and the optimizer, but not the plot
+        written = [name for name in due if not expected.keys().isdisjoint(self._changes.shape([name]))]
         begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
-        return usual if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= usual else Shape()
+        return (
+            expected
+            if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= expected
+            else Shape()
+        )
 
     def _take_restless(self, names: list[str], now: float) -> Iterable[Batch]:
         """Yield one batch of the files that are rewritten all the time, such as heartbeats, if it is due.

@@ -34,8 +34,8 @@ def total(shapes: Iterable[Shape]) -> Shape:
     return added
 
 
-def last_part(files: Mapping[str, Shape], usual: Shape) -> set[str]:
-    """Divide `files`, in their order, into saves of the `usual` shape; return the last if it is incomplete.
+def last_part(files: Mapping[str, Shape], expected: Shape) -> set[str]:
+    """Divide `files`, in their order, into saves of the `expected` shape; return the last if it is incomplete.
 
     Of `model-2`, `optimizer-2` and `model-3`, that is `model-3`. If the last save is complete, the result is
     empty. Files without a usual pattern are ignored.
@@ -44,18 +44,18 @@ def last_part(files: Mapping[str, Shape], usual: Shape) -> set[str]:
     complete: a later save may have overwritten its `optimizer.pt`, which then comes later in the order.
     """
     part: set[str] = set()
-    lacking = usual.copy()
+    lacking = expected.copy()
     for name, shape in files.items():
-        if usual.keys().isdisjoint(shape):
+        if expected.keys().isdisjoint(shape):
             continue
         if lacking.keys().isdisjoint(shape):
-            part, lacking = set(), usual.copy()
+            part, lacking = set(), expected.copy()
         part.add(name)
         lacking -= shape
     return part if lacking else set()
 
 
-class Usual:
+class ExpectedFiles:
     """The shapes of the last saves of one mirror."""
 
     def __init__(self) -> None:
@@ -74,10 +74,10 @@ class Usual:
 
     def expected_with(self, patterns: Iterable[str]) -> Shape:
         """Return the usual shape of the saves that have any of these patterns; empty if none is known."""
-        usual = Shape()
+        expected = Shape()
         for shapes in self._histories(patterns):
-            usual |= _in_common(shapes)
-        return usual
+            expected |= _in_common(shapes)
+        return expected
 
     def missing_from(self, shape: Shape) -> Shape:
         """Return the usual files that a save with this shape lacks."""

@@ -137,7 +137,7 @@ class ShareRecords:
             record = self.listed(artifact)
             if seen is None or record is None or not self.has_version_of(artifact, settling.modified(name)):
                 continue
-            if seen.is_stump and name in settling.refused:
+            if seen.is_truncated and name in settling.refused:
                 if self._retried.get(name) != record:
                     self._retried[name] = record
                     settling.try_again(name)

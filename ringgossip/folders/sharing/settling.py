@@ -50,7 +50,7 @@ _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log agai
 _MAX_EMPTY_PATTERNS = 4096
 
 
-class Sighting(NamedTuple):
+class PointerTarget(NamedTuple):
     """The file that a pointer file referred to when a scan first found the pointer in this state.
 
     With `after: "step-*.pt"`, a *pointer* such as `latest.txt` refers to the newest match, its *target*.
@@ -77,18 +77,18 @@ class Seen:
     busy: bool = False  # it is queued for publication, or being published
     not_before: float = 0.0  # the earliest time for the next attempt
     had_name_conflict: bool = False  # with a published name, as `step-5/` has with `step-5/a.pt`
-    is_stump: bool = False  # it was refused as the remains of an interrupted save
+    is_truncated: bool = False  # it was refused as the remains of an interrupted save
     is_cut: bool = False  # it failed any check of its content
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     written_at: float = -math.inf  # the last scan that found another size or mtime than the one before
-    file_id: int | None = None  # see `Marks.file_id`
+    file_id: int | None = None  # see `ScanFindings.file_id`
     is_original: bool = False  # It is the very file that we published, and was at most touched since.
     last_found: float = 0.0  # the time of the last scan that found it
     content: Target | None = None  # its name and hash when `done` was set, unless it was refused
     target: Target | None = None  # for a pointer: the version that it refers to
-    sighting: Sighting | None = None
+    pointer_target: PointerTarget | None = None
     changed_at: float = field(init=False)  # when its oldest unpublished change was first seen
     failure: str = ""  # why the last attempt to publish it failed
     first_found: float = field(init=False)
@@ -151,7 +151,7 @@ class PublishedFile(NamedTuple):
     facts: Mapping[str, Scalar]  # metadata that was read from the file
 
 
-class Marks:
+class ScanFindings:
     """The scanner's interface: its findings other than signatures. This base class reports none."""
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
@@ -188,7 +188,7 @@ class Marks:
 class Settling:
     """Follows the files of one `share:` entry from scan to scan."""
 
-    def __init__(self, share: ShareFolder, scanner: Marks) -> None:
+    def __init__(self, share: ShareFolder, scanner: ScanFindings) -> None:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes

@@ -4,8 +4,8 @@ The target is the newest match that is as old as the pointer. Another `share:` e
 publishes it, and the pointer waits for that. The program may delete the target, or save it again, while the
 pointer settles. So it is noted at once: an older checkpoint must not take its place.
 
-Each `Settling` has the scanned files of one entry. A `Sighting` is that early note of the target. A *marker*
-is an empty file, such as `DONE`.
+Each `Settling` has the scanned files of one entry. A `PointerTarget` is that early note of the target. A
+*marker* is an empty file, such as `DONE`.
 
 `seen[name]` has a file's `signature` (size, times and inode), `since` when it has had that, and as `done` the
 signature with which it was last published or refused. Its `content` is the name and hash that were published.
@@ -20,7 +20,7 @@ from ringgossip.content.kinds.models import has_checkpoint_suffix
 from ringgossip.content.markers import is_marker_file
 from ringgossip.content.pointers import Target, newest_until
 from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.settling import Settling, Sighting
+from ringgossip.folders.sharing.settling import PointerTarget, Settling
 
 
 def note_targets(settling: Settling, entries: Iterable[Settling]) -> None:
@@ -31,18 +31,18 @@ def note_targets(settling: Settling, entries: Iterable[Settling]) -> None:
         entry.sighted[settling.share] = {}
     for name, _ in settling.changes():
         seen = settling.seen[name]
-        if seen.sighting is None or seen.sighting.pointer != seen.signature:
+        if seen.pointer_target is None or seen.pointer_target.pointer != seen.signature:
             # A scan from before the pointer changed may lack its target.
             if any(entry.scanned_at < seen.since for entry in others):
                 continue
             times = _times(settling.share.after, others)
             newest = newest_until(times, seen.signature.mtime) or ""
-            seen.sighting = Sighting(seen.signature, newest, times.get(newest, 0))
+            seen.pointer_target = PointerTarget(seen.signature, newest, times.get(newest, 0))
         for entry in others:
-            if (match := entry.seen.get(seen.sighting.path)) and match.content:
-                seen.sighting = seen.sighting._replace(content=match.content)
-            if seen.sighting.content and seen.sighting.content.kind == entry.share.kind:
-                entry.sighted[settling.share][name] = seen.sighting.content
+            if (match := entry.seen.get(seen.pointer_target.path)) and match.content:
+                seen.pointer_target = seen.pointer_target._replace(content=match.content)
+            if seen.pointer_target.content and seen.pointer_target.content.kind == entry.share.kind:
+                entry.sighted[settling.share][name] = seen.pointer_target.content
 
 
 def assign_target(
@@ -64,9 +64,9 @@ def assign_target(
     seen.target = None if records is None else records.target_then(share.name_of(name), signature.mtime)
     others = _others(settling, entries)
     if seen.target is None and all(entry.scanned_at >= seen.since for entry in others):
-        noted = seen.sighting
-        sighting = noted if noted and noted.pointer == signature else Sighting(signature)
-        seen.target, refusal = _search(share.after, sighting, others)
+        noted = seen.pointer_target
+        pointer_target = noted if noted and noted.pointer == signature else PointerTarget(signature)
+        seen.target, refusal = _search(share.after, pointer_target, others)
         if refusal:
             settling.refused[name] = refusal
             seen.done_at = now  # A drain does not wait for it.
@@ -99,19 +99,19 @@ def _times(after: str, entries: list[Settling]) -> dict[str, int]:
     return checkpoints or markers
 
 
-def _search(after: str, sighting: Sighting, entries: list[Settling]) -> tuple[Target | None, str]:
+def _search(after: str, pointer_target: PointerTarget, entries: list[Settling]) -> tuple[Target | None, str]:
     """Return a pointer's target, or why it has none. Return neither while the target awaits publication."""
     times = _times(after, entries)
-    newest = newest_until(times, sighting.pointer.mtime)
+    newest = newest_until(times, pointer_target.pointer.mtime)
     if newest is None:
         return None, f"no match of `after: {after}` is as old as it"
-    if sighting.path in times or sighting.content:
+    if pointer_target.path in times or pointer_target.content:
         # A checkpoint that was renamed into place after its pointer still wins.
-        rivals = {newest: times[newest], sighting.path: sighting.modified}
-        newest = newest_until(rivals, sighting.pointer.mtime) or newest
+        rivals = {newest: times[newest], pointer_target.path: pointer_target.modified}
+        newest = newest_until(rivals, pointer_target.pointer.mtime) or newest
     if newest not in times:
         # The noted target was published, and has been deleted since.
-        return sighting.content, ""
+        return pointer_target.content, ""
     seen = next(entry.seen[newest] for entry in reversed(entries) if newest in entry.seen)
     if seen.done != seen.signature:
         return None, ""

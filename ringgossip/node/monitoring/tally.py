@@ -25,7 +25,7 @@ BUCKETS = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Noted:
+class TimedProblem:
     """A problem's description, and when it was reported (monotonic time)."""
 
     text: str
@@ -66,11 +66,13 @@ class Tally:
         # True for a verified artifact, False for a bad chunk or file.
         self.verifications: deque[bool] = deque(maxlen=_RECENT)
         self.last_completed: float | None = None
-        self.stalled: dict[str, Noted] = {}
-        self.storage: Noted | None = None
-        self.strangers: dict[str, Noted] = {}  # why a handshake was refused, by address; newest last
-        self.keys: Noted | None = None  # the last member that accepted none of our gossip keys
-        self._deferred: dict[str, tuple[Noted, float]] = {}  # path -> (latest reason, first deferred at)
+        self.stalled: dict[str, TimedProblem] = {}
+        self.storage: TimedProblem | None = None
+        self.strangers: dict[str, TimedProblem] = {}  # why a handshake was refused, by address; newest last
+        self.keys: TimedProblem | None = None  # the last member that accepted none of our gossip keys
+        self._deferred: dict[
+            str, tuple[TimedProblem, float]
+        ] = {}  # path -> (latest reason, first deferred at)
         self.bad_chunks: Counter[str] = Counter()
         self._began: dict[str, float] = {}
         self._sizes: dict[str, int] = {}
@@ -103,7 +105,7 @@ class Tally:
                 self.stalled.pop(event.artifact, None)
             case events.TransferStalled():
                 self._failed(event.artifact, counts=self._stall_cause(event.artifact) is Stall.FAILURE)
-                put_newest(self.stalled, event.artifact, Noted(event.reason, now), _MAX_TRANSFERS)
+                put_newest(self.stalled, event.artifact, TimedProblem(event.reason, now), _MAX_TRANSFERS)
             case events.CopyConfirmed():
                 self._count(self.operations, (_kind(event.artifact), event.holder, SENT), 1)
                 size = self._sizes.get(event.artifact, 0)
@@ -114,14 +116,14 @@ class Tally:
                 if len(self.bad_chunks) < _MAX_LABELS:
                     self.bad_chunks[event.name] += 1
             case events.StorageTrouble():
-                self.storage = Noted(event.reason, now)
+                self.storage = TimedProblem(event.reason, now)
             case events.StrangerRefused(addresses=1):
-                put_newest(self.strangers, event.address, Noted(event.reason, now), _MAX_TRANSFERS)
+                put_newest(self.strangers, event.address, TimedProblem(event.reason, now), _MAX_TRANSFERS)
             case events.GossipKeysRefused() if event.name == event.address:
                 # It showed no name, so it is of another cluster, as a seed is that has lost its data folder.
-                put_newest(self.strangers, event.address, Noted(event.reason, now), _MAX_TRANSFERS)
+                put_newest(self.strangers, event.address, TimedProblem(event.reason, now), _MAX_TRANSFERS)
             case events.GossipKeysRefused():
-                self.keys = Noted(event.name, now)
+                self.keys = TimedProblem(event.name, now)
             case events.SnapshotDeferred():
                 self._note_deferred(event, now)
 
@@ -149,7 +151,7 @@ class Tally:
             return
         again = before is not None and now - before[0].at <= _DEFERRED
         since = before[1] if before is not None and again else now
-        self._deferred[event.path] = (Noted(event.reason, now), since)
+        self._deferred[event.path] = (TimedProblem(event.reason, now), since)
 
     def deferral(self) -> tuple[str, float] | None:
         """Return (reason, since when) for the snapshot deferred the longest; None if none is deferred."""

@@ -35,7 +35,7 @@ from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import assign_target
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.cut_models import Expectation, Stump
+from ringgossip.node.cut_models import Expectation, TruncatedSave
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import OnlyACopy, Outcome, PathTaken, Postponed, Publication
 from ringgossip.node.sharing.dedupe import SharedCopies
@@ -277,7 +277,7 @@ class Attempts:
         self._report_content(name, signature, outcome)
         if signature.size == 0:
             self.settling.note_empty(name, started)
-        seen.is_stump = isinstance(outcome, Stump)
+        seen.is_truncated = isinstance(outcome, TruncatedSave)
         seen.is_cut = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
         seen.is_original &= not (seen.is_cut or isinstance(outcome, OnlyACopy))
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""

@@ -8,7 +8,7 @@ from typing import BinaryIO, Final
 from ringgossip._base.signature import Signature
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.models import check_size, looks_like_safetensors
-from ringgossip.content.kinds.stumps import why_stump
+from ringgossip.content.kinds.stumps import why_truncated
 from ringgossip.content.kinds.zips import read_directory
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.early import Form
@@ -48,6 +48,6 @@ def _form_of(file: BinaryIO, size: int) -> Form:
         check_size(file, size)
         return Form.SEALED
     members = read_directory(file, size)
-    if not members or why_stump(file, size):
+    if not members or why_truncated(file, size):
         return Form.UNVERIFIED
     return Form.SEALED if any(member.name.endswith("/data.pkl") for member in members) else Form.EXTENSIBLE

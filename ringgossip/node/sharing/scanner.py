@@ -14,7 +14,7 @@ from typing import Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.early import Form, is_candidate, is_log
-from ringgossip.folders.sharing.settling import Marks, Seen
+from ringgossip.folders.sharing.settling import ScanFindings, Seen
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
@@ -35,7 +35,7 @@ _MAX_ACTIVE_FOLDERS: Final = 16  # Each takes an inotify watch.
 _MAX_PROBED: Final = 1024  # A larger save waits for the settle time.
 
 
-class Scanner(Marks):
+class Scanner(ScanFindings):
     """Lists the files and folders that one `share:` entry selects."""
 
     def __init__(

@@ -387,7 +387,7 @@ class _Reader:
                 # Pydantic appends "[key]" to the location of an invalid mapping key.
                 inner: KeyPath = tuple(step for step in each["loc"] if step != "[key]")
                 if isinstance(cause := each.get("ctx", {}).get("error"), model.Invalid):
-                    for mistake in cause.mistakes:
+                    for mistake in cause.invalid_values:
                         self._problem((*path, *inner, *mistake.path), mistake.text, at_key=mistake.at_key)
                     continue
                 block = BLOCKS.get(str(inner[0]), kind) if len(inner) > 1 and not path else kind

@@ -15,7 +15,7 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.filters import fits
 from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.settling import Marks, PublishedFile, Settling
+from ringgossip.folders.sharing.settling import PublishedFile, ScanFindings, Settling
 from ringgossip.folders.sharing.targets import assign_target
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
@@ -32,7 +32,7 @@ def _signature(name: str, file: File) -> Signature:
 
 
 def _settling(share: ShareFolder) -> Settling:
-    return Settling(share if share.sends_saves else replace(share, settle_seconds=0), Marks())
+    return Settling(share if share.sends_saves else replace(share, settle_seconds=0), ScanFindings())
 
 
 class SharedFolder:

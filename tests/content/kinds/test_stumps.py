@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from ringgossip.content.kinds.stumps import is_blank, why_stump
+from ringgossip.content.kinds.stumps import is_blank, why_truncated
 
 
 class Pickler(pickle.Pickler):
@@ -16,7 +16,7 @@ class Pickler(pickle.Pickler):
 
 
 def why(content: bytes) -> str:
-    return why_stump(BytesIO(content), len(content))
+    return why_truncated(BytesIO(content), len(content))
 
 
 def archive(members: dict[str, bytes]) -> bytes:

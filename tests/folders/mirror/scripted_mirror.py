@@ -23,7 +23,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.sharing.settling import Marks, Seen, Settling
+from ringgossip.folders.sharing.settling import ScanFindings, Seen, Settling
 from tests.helpers.artifacts import Origin, manifest_of
 
 _SCAN_SECONDS = 0.25
@@ -82,7 +82,7 @@ class ScriptedMirror:
 
     def _start(self) -> None:
         self._is_running = True
-        self._settling = Settling(ShareFolder(kind="models", folder=Path("out"), mirror=True), Marks())
+        self._settling = Settling(ShareFolder(kind="models", folder=Path("out"), mirror=True), ScanFindings())
         self.saves = Saves(self._settling, self._records.values, self._author.name)
         for name, state in self._files.items():
             is_published = name in self._records and self._records[name].attrs.modified_ns == state.mtime

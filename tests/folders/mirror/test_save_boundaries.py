@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.folders.mirror.rhythm import Rhythm
+from ringgossip.folders.mirror.rhythm import SaveBoundaries
 from ringgossip.folders.mirror.usual import shape_of
 
 # Names are written, `-NAME` is deleted, and numbers are pauses. Then: the repeated save, and the next.
@@ -21,17 +21,17 @@ CASES = {
 
 @pytest.mark.parametrize(("script", "repeated", "current"), CASES.values(), ids=CASES)
 def test_split_finds_the_save_that_has_repeated_itself(script, repeated, current):
-    rhythm, present, now = Rhythm(), set(), 0.0
+    boundaries, present, now = SaveBoundaries(), set(), 0.0
     for word in script.split():
         if word[0].isdigit():
             now += float(word)
         elif word == "CLOSED":
-            rhythm.closed(now)
+            boundaries.closed(now)
         elif word.startswith("-"):
             present.remove(word[1:])
         else:
             present.add(word)
-            rhythm.note({word: shape_of([word])}, now)
-    assert rhythm.split(present) == (
+            boundaries.note({word: shape_of([word])}, now)
+    assert boundaries.split(present) == (
         repeated and (shape_of(repeated.split()), {current: shape_of([current])})
     )

@@ -2,14 +2,14 @@
 
 import pytest
 
-from ringgossip.folders.mirror.usual import Usual, last_part, shape_of
+from ringgossip.folders.mirror.usual import ExpectedFiles, last_part, shape_of
 
 FULL = "step-1/rank0 step-1/rank1 latest"
 THIN = "step-2/rank0"
 
 
-def taught(*saves: str) -> Usual:
-    usual = Usual()
+def taught(*saves: str) -> ExpectedFiles:
+    usual = ExpectedFiles()
     for save in saves:
         usual.learn(shape_of(save.split()))
     return usual

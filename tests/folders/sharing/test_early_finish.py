@@ -9,14 +9,14 @@ import pytest
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.early import Form, is_candidate
-from ringgossip.folders.sharing.settling import Marks, Settling
+from ringgossip.folders.sharing.settling import ScanFindings, Settling
 
 SHARE = ShareFolder(kind="models", folder=Path("/shared"))
 SCAN = 0.25
 SETTLE = 5.0
 
 
-class Folder(Marks):
+class Folder(ScanFindings):
     """A shared folder whose publications take no time."""
 
     def __init__(self, share: ShareFolder = SHARE) -> None:

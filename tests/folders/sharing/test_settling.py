@@ -10,7 +10,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import Evidence
-from ringgossip.folders.sharing.settling import Marks, Settling
+from ringgossip.folders.sharing.settling import ScanFindings, Settling
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.storage.files.openers import has_leases
 
@@ -120,7 +120,7 @@ def test_file_that_the_store_called_unfinished_is_not_read_again_until_it_change
 @pytest.mark.slow
 @pytest.mark.parametrize(("evidence", "passes"), [(Evidence.SAMPLES, 8), (Evidence.SNAPSHOT, 0)])
 def test_large_file_that_is_closed_after_each_write_is_rarely_hashed(evidence: Evidence, passes: int) -> None:
-    settling, count = Settling(ShareFolder(kind="files", folder=Path("/shared")), Marks()), 0
+    settling, count = Settling(ShareFolder(kind="files", folder=Path("/shared")), ScanFindings()), 0
     settling.scanner.closed = {"log"}
     for now in range(3600):
         if settling.process_scan({"log": Signature(10**9 + now // 10, 0, 0, 1)}, now):
@@ -132,7 +132,7 @@ def test_large_file_that_is_closed_after_each_write_is_rarely_hashed(evidence: E
 
 
 def test_voided_pass_is_repeated_once_when_the_writer_pauses() -> None:
-    settling = Settling(ShareFolder(kind="games", folder=Path("/games")), Marks())
+    settling = Settling(ShareFolder(kind="games", folder=Path("/games")), ScanFindings())
     pacer = settling.pacers["a.db"] = SnapshotPacer()
 
     def is_tried(now: float, mtime: int) -> bool:

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from ringgossip.node.cut_models import Expectation, Stump, check_save
+from ringgossip.node.cut_models import Expectation, TruncatedSave, check_save
 from tests.helpers.artifacts import Origin, manifest_of
 
 
@@ -24,5 +24,5 @@ def test_only_a_report_that_was_empty_before_may_be_empty(
 ):
     (tmp_path / name).touch()
     before = Origin().record(manifest_of(1, size=size_before), name, "models")
-    with pytest.raises(Stump) if is_cut else nullcontext():
+    with pytest.raises(TruncatedSave) if is_cut else nullcontext():
         check_save(tmp_path / name, Expectation(name, before, True, was_empty_before=was_empty_before))
