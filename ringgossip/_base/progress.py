@@ -2,7 +2,7 @@
 
 A hard NFS mount blocks a system call for as long as its server is away, and reports no error. A copy of 50 GB
 blocks its thread for minutes too. So the loops that read, write and list files call `advanced`, and a
-`Progress` measures the time since the last such call.
+`ThreadProgress` measures the time since the last such call.
 """
 
 import threading
@@ -14,7 +14,7 @@ from ringgossip._base.clock import monotonic
 T = TypeVar("T")
 
 
-class Progress:
+class ThreadProgress:
     """The jobs of one thread. `idle_seconds` may be called from any other."""
 
     def __init__(self) -> None:
@@ -37,14 +37,14 @@ class Progress:
 
 
 class _Running(threading.local):
-    progress: Progress | None = None
+    progress: ThreadProgress | None = None
 
 
 _running = _Running()
 
 
 def advanced() -> None:
-    """Note that this thread's job has completed a step. It does nothing outside `Progress.run`."""
+    """Note that this thread's job has completed a step. It does nothing outside `ThreadProgress.run`."""
     progress = _running.progress
     if progress is not None:
         progress.advanced_at = monotonic()

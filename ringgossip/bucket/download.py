@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PART_BYTES, Bytes, Missing, listing, prefetched
 from ringgossip.bucket.index import Damaged, Index, Throttle, unthrottled
-from ringgossip.bucket.layout import Description, Form, Stored
+from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject
 from ringgossip.bucket.patches import PAGE_BYTES, read_patch
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
 from ringgossip.content.folders import MAX_LISTING_BYTES, TRAILER_BYTES, Listing, read_listing
@@ -49,7 +49,7 @@ def local_manifest(content: Content, record: Record) -> Manifest:
 class Link(NamedTuple):
     """A verified record object of a chain, with its manifest or the changes to its parent's."""
 
-    stored: Stored
+    stored: RecordObject
     description: Description
     manifest: bytes
 
@@ -85,8 +85,8 @@ class Download:
     def _read_links(self, content: Content | None) -> list[Link]:
         """Return the base and then the patches, oldest first."""
         links = []
-        # A `Form.SAME` version has the content of an older one, so it adds no data to read.
-        needed = [stored for stored in self.chain if stored.form is not Form.SAME]
+        # A `ObjectFormat.SAME` version has the content of an older one, so it adds no data to read.
+        needed = [stored for stored in self.chain if stored.form is not ObjectFormat.SAME]
         for link in prefetched(self._read_link, needed, self._index.threads):
             if content is not None and (local := _held(content, link.description.record)) is not None:
                 self._content = content
@@ -95,12 +95,12 @@ class Download:
             links.append(link)
         return links[::-1]
 
-    def _read_link(self, stored: Stored) -> Link:
+    def _read_link(self, stored: RecordObject) -> Link:
         description, start, first = self._index.read(stored)
         record, length = description.record, description.manifest_bytes
         most = chunk_count(record.size, record.chunk_size) * CHANGE_BYTES
         too_long = length > most + (MAX_LISTING_BYTES + TRAILER_BYTES) * record.is_folder
-        if too_long or (stored.form is Form.PATCH and record.is_folder):
+        if too_long or (stored.form is ObjectFormat.PATCH and record.is_folder):
             raise Damaged(f"{stored.key} has an invalid manifest", stored)
         link = Link(stored, description, b"")
         rest = map(self._get, _ranges(link, stored.key, start + len(first), length - len(first)))
@@ -231,7 +231,7 @@ class Download:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
-def _read(index: Index, stored: Stored, key: str, start: int, length: int) -> Bytes:
+def _read(index: Index, stored: RecordObject, key: str, start: int, length: int) -> Bytes:
     try:
         return index.backend.get(key, start, length)
     except Missing as error:
@@ -245,7 +245,9 @@ def require_present(index: Index, record: Record) -> list[int]:
     patch is read. The rest comes from listings: a chain of 10,000 patches takes about 20 requests.
     """
     backend, chain = index.backend, index.chain(entry_of(record))
-    patches = {layout.patch_key(record.key, one): one for one in reversed(chain) if one.form is Form.PATCH}
+    patches = {
+        layout.patch_key(record.key, one): one for one in reversed(chain) if one.form is ObjectFormat.PATCH
+    }
     try:
         base = index.read(chain[-1])[0].record
         sizes = {layout.file_key(base): base.size}
@@ -275,7 +277,7 @@ def require_present(index: Index, record: Record) -> list[int]:
     return [sizes[key] for key in patches]
 
 
-def _probe(index: Index, stored: Stored, file: tuple[str, int]) -> None:
+def _probe(index: Index, stored: RecordObject, file: tuple[str, int]) -> None:
     """Read the last byte of a (key, size), which also shows that the object ends there."""
     key, size = file
     if len(_read(index, stored, key, max(0, size - 1), 2)) != min(1, size):

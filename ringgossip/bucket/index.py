@@ -16,7 +16,7 @@ from typing import Final
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
-from ringgossip.bucket.layout import Description, Form, Stored, short
+from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
@@ -58,7 +58,7 @@ def unthrottled(length: int) -> int:
 class Damaged(OperationFailed):
     """An object of a version is missing or invalid. `stored` is that version's record object, if any."""
 
-    def __init__(self, reason: str, stored: Stored | None = None, unreadable: str = "") -> None:
+    def __init__(self, reason: str, stored: RecordObject | None = None, unreadable: str = "") -> None:
         """`unreadable` is the key of an object that is absent or archived, and so may come back."""
         super().__init__(reason)
         self.unreadable = unreadable
@@ -77,7 +77,7 @@ class Index:
         self._unreadable: dict[bytes, str] = {}  # key hash -> the object because of which it was skipped
         # (key hash, sequence) -> the versions with that sequence. A database may have hundreds of kept ones.
         self._kept: dict[tuple[bytes, int], list[Description]] = {}
-        self._heads: dict[bytes, Stored] = {}  # from the last scan; saves `describe` a listing
+        self._heads: dict[bytes, RecordObject] = {}  # from the last scan; saves `describe` a listing
         self._stored_until: dict[ArtifactKey, int] = {}  # see `_last_published`; until the next scan
         self._orders: dict[str, float] = {}  # key -> its modification time when it was read
         self._intact_orders: set[str] = set()
@@ -89,7 +89,7 @@ class Index:
         """List the bucket. The cost grows with the number of artifacts, not with their histories."""
         retried = list(self._unreadable.copy().items())[:_MAX_RETRIED]
         readable = tuple(key_hash for key_hash, key in retried if self._retry(key_hash, key))
-        heads, bases, requests, after = dict[bytes, Stored](), dict[bytes, int](), len(retried), ""
+        heads, bases, requests, after = dict[bytes, RecordObject](), dict[bytes, int](), len(retried), ""
         marks = Counter[bytes]()
         while True:
             page = self.backend.list(layout.RECORDS, after)
@@ -98,10 +98,10 @@ class Index:
             throttle(0)
             for stored in filter(None, map(self._usable, page)):
                 heads.setdefault(stored.key_hash, stored)
-                bases[stored.key_hash] = bases.get(stored.key_hash, 0) + (stored.form is Form.FILE)
+                bases[stored.key_hash] = bases.get(stored.key_hash, 0) + (stored.form is ObjectFormat.FILE)
             if len(page) < PAGE or page[-1].key <= after:
                 break
-            after, last = page[-1].key, Stored.parse(page[-1].key)
+            after, last = page[-1].key, RecordObject.parse(page[-1].key)
             if last is not None and last.key_hash in heads:
                 after = f"{layout.records_of(last.key_hash)}/z"
                 bases[last.key_hash] = UNCOUNTED
@@ -141,9 +141,9 @@ class Index:
         both = ((key.name, key._replace(name=key.name + end).hash) for key in keys for end in ("", "/"))
         return Names(tuple(both))
 
-    def _usable(self, listed: Listed) -> Stored | None:
+    def _usable(self, listed: Listed) -> RecordObject | None:
         skipped = self._skipped.get(listed.key) == listed.modified
-        return None if skipped else Stored.parse(listed.key, listed.modified)
+        return None if skipped else RecordObject.parse(listed.key, listed.modified)
 
     def _read_small(self, listed: Listed) -> bytes:
         try:
@@ -183,9 +183,13 @@ class Index:
 
     # --- one artifact -----------------------------------------------------------------------------
 
-    def versions(self, key_hash: bytes, up_to: int | None = None) -> Iterator[Stored]:
+    def versions(self, key_hash: bytes, up_to: int | None = None) -> Iterator[RecordObject]:
         """Yield an artifact's usable record objects, newest first; with `up_to`, from that sequence on."""
-        after = "" if up_to is None else Stored(key_hash, up_to, b"", Form.FILE).key.partition("-")[0]
+        after = (
+            ""
+            if up_to is None
+            else RecordObject(key_hash, up_to, b"", ObjectFormat.FILE).key.partition("-")[0]
+        )
         return filter(None, map(self._usable, listing(self.backend, layout.records_of(key_hash), after)))
 
     def marked(self, key_hash: bytes) -> list[int]:
@@ -198,31 +202,33 @@ class Index:
         """Mark a stored version that later ones do not replace: it is offloaded, or has games of its own."""
         self.put(layout.mark_key(key_hash, sequence))
 
-    def chain(self, entry: bytes) -> list[Stored]:
+    def chain(self, entry: bytes) -> list[RecordObject]:
         """Return the record objects that make up a version, from its own down to a base. Raises `Damaged`."""
-        chain: list[Stored] = []
+        chain: list[RecordObject] = []
         needed = short(entry[40:])
         for stored in self.versions(key_hash_of(entry), int.from_bytes(entry[32:40], "big")):
             if not chain and stored.entry[:40] != entry[:40]:
                 break
-            if short(stored.root) != needed or stored.form is Form.WITHDRAWN:
+            if short(stored.root) != needed or stored.form is ObjectFormat.WITHDRAWN:
                 continue
-            if chain and stored.form is Form.SAME:
+            if chain and stored.form is ObjectFormat.SAME:
                 continue
             chain.append(stored)
-            if stored.form is Form.FILE:
+            if stored.form is ObjectFormat.FILE:
                 return chain
             needed = stored.parent or needed
         self.skip(chain)
         raise Damaged("the record of a version that it builds on is missing" if chain else "it is missing")
 
-    def read(self, stored: Stored) -> tuple[Description, int, bytes]:
+    def read(self, stored: RecordObject) -> tuple[Description, int, bytes]:
         """Return a verified description, the manifest's offset, and the part of it that was read with it."""
         try:
             data = bytes(self.backend.get(stored.key, 0, layout.MAX_DESCRIPTION))
             description, start = layout.unpack_description(data)
             record = description.record
-            if entry_of(record) != stored.entry or record.withdrawn != (stored.form is Form.WITHDRAWN):
+            if entry_of(record) != stored.entry or record.withdrawn != (
+                stored.form is ObjectFormat.WITHDRAWN
+            ):
                 raise PeerMisbehaved("it holds the record of another version")
             if (problem := self._verify(record, description.certificate)) is not None:
                 raise PeerMisbehaved(problem)
@@ -232,10 +238,12 @@ class Index:
             raise Damaged(f"{stored.key} is invalid: {error}", stored) from None
         return description, start, data[start:]
 
-    def write(self, description: Description, form: Form, parent: str = "", *manifest: bytes) -> Stored:
+    def write(
+        self, description: Description, form: ObjectFormat, parent: str = "", *manifest: bytes
+    ) -> RecordObject:
         """Write a record object, which completes a version."""
         record = description.record
-        stored = Stored(
+        stored = RecordObject(
             record.key.hash, record.sequence, record.root, form, parent, 0.0, layout.suffix_of(record)
         )
         if record.attrs.offloaded:
@@ -244,11 +252,11 @@ class Index:
         self._skipped.pop(stored.key, None)
         self._kept.pop((stored.key_hash, stored.sequence), None)
         self._heads.pop(stored.key_hash, None)
-        if form is Form.FILE:
+        if form is ObjectFormat.FILE:
             self._unreadable.pop(stored.key_hash, None)
         return stored
 
-    def skip(self, objects: Sequence[Stored]) -> None:
+    def skip(self, objects: Sequence[RecordObject]) -> None:
         """Ignore these record objects until they are written again."""
         if len(self._skipped) > _MAX_SKIPPED:
             self._skipped.clear()
@@ -258,7 +266,7 @@ class Index:
             self._kept.pop((stored.key_hash, stored.sequence), None)
             self._heads.pop(stored.key_hash, None)
 
-    def condemn(self, chain: Sequence[Stored], damage: Damaged) -> None:
+    def condemn(self, chain: Sequence[RecordObject], damage: Damaged) -> None:
         """Skip the damaged link of a chain, and the newer ones that build on it."""
         self.skip(chain[: chain.index(damage.stored) + 1] if damage.stored in chain else chain[:1])
         if damage.unreadable and chain:
@@ -268,7 +276,7 @@ class Index:
         """Read the newest valid record of each artifact, and with `history` the older ones that matter."""
         problems: list[str] = []
 
-        def valid(objects: Iterator[Stored]) -> Iterator[Description]:
+        def valid(objects: Iterator[RecordObject]) -> Iterator[Description]:
             last = b""
             for stored in objects:
                 try:
@@ -332,7 +340,7 @@ class Index:
             certificates |= {one.certificate: None for one in found}
         return Described(tuple(artifacts), tuple(certificates), tuple(problems))
 
-    def _near_last_whole_save(self, record: Record, older: Iterator[Stored]) -> list[int]:
+    def _near_last_whole_save(self, record: Record, older: Iterator[RecordObject]) -> list[int]:
         """Return the `older` sequences from the time when another file of the save stopped being uploaded."""
         times = (self._last_published(record.key._replace(name=name)) for name in _saved_with(record))
         stops = {time for time in times if 0 < time <= record.attrs.published_at}
@@ -351,7 +359,7 @@ class Index:
             known[key] = next(filter(None, map(self._published_at, self.versions(key.hash))), 0)
         return known[key]
 
-    def _published_at(self, stored: Stored) -> int:
+    def _published_at(self, stored: RecordObject) -> int:
         with suppress(Damaged):
             return self.read(stored)[0].record.attrs.published_at
         return 0

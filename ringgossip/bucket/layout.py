@@ -42,7 +42,7 @@ _MARK_KEY: Final = re.compile(r"records/([0-9a-f]{64})/-kept-([0-9]{16})")
 _FILE_KEY: Final = re.compile(r"files/([^/]+)/([^/]+)/(.+?)@[0-9]{16}/[0-9a-f]{16}/")
 
 
-class Form(Enum):
+class ObjectFormat(Enum):
     """How the content of a version is stored."""
 
     FILE = "file"  # whole; for a database this is a base
@@ -51,20 +51,20 @@ class Form(Enum):
     WITHDRAWN = "withdrawn"
 
 
-class Stored(NamedTuple):
+class RecordObject(NamedTuple):
     """A record object, as far as its key describes it. `parent` is a patch's base content, as `short`."""
 
     key_hash: bytes
     sequence: int
     root: bytes
-    form: Form
+    form: ObjectFormat
     parent: str = ""
     modified: float = 0.0
     suffix: str = ""  # see `suffix_of`
 
     @property
     def key(self) -> str:
-        form = f"patch-{self.parent}" if self.form is Form.PATCH else self.form.value
+        form = f"patch-{self.parent}" if self.form is ObjectFormat.PATCH else self.form.value
         return (
             f"{records_of(self.key_hash)}/{_LAST - self.sequence:016}-{self.root.hex()}.{form}{self.suffix}"
         )
@@ -75,12 +75,12 @@ class Stored(NamedTuple):
         return self.key_hash + self.sequence.to_bytes(8, "big") + self.root
 
     @classmethod
-    def parse(cls, key: str, modified: float = 0.0) -> "Stored | None":
+    def parse(cls, key: str, modified: float = 0.0) -> "RecordObject | None":
         """Parse a key; return None if it is not that of a record object."""
         found = _RECORD_KEY.fullmatch(key)
         if found is None or not 1 <= (sequence := _LAST - int(found[2])) <= MAX_SEQUENCE:
             return None
-        form = Form(found[4].partition("-")[0])
+        form = ObjectFormat(found[4].partition("-")[0])
         return cls(
             bytes.fromhex(found[1]),
             sequence,
@@ -122,7 +122,7 @@ def _version(key: ArtifactKey, sequence: int, root: bytes) -> str:
     return f"{key.text.removesuffix('/')}@{sequence:016}/{short(root)}"
 
 
-def version_folder(key: ArtifactKey, version: Record | Stored) -> str:
+def version_folder(key: ArtifactKey, version: Record | RecordObject) -> str:
     """Return the folder of a version's plain files."""
     return f"{FILES}/{_version(key, version.sequence, version.root)}"
 
@@ -143,7 +143,7 @@ def file_key(record: Record, path: str = "") -> str:
     return f"{files_of(record)}/{path or record.name.rpartition('/')[2]}"
 
 
-def patch_key(key: ArtifactKey, patch: Stored) -> str:
+def patch_key(key: ArtifactKey, patch: RecordObject) -> str:
     """Return the key of the patch that belongs to a record object."""
     return f"patches/{_version(key, patch.sequence, patch.root)}-{patch.parent}.gz"
 

@@ -101,7 +101,7 @@ class Marker:
         self._expects_data = expects_data
         self._new_id = _digest(seed)
         self._id = ""  # empty while the bucket has no marker, and we cannot create one
-        self._invalid: set[layout.Stored] = set()  # record objects that this cluster did not sign
+        self._invalid: set[layout.RecordObject] = set()  # record objects that this cluster did not sign
 
     def guarded(self, job: Job, run: Callable[[], Result]) -> Result:
         """Return the result of `run`, which performs `job`, or `Failed` if the bucket is not ours."""
@@ -174,8 +174,8 @@ class Marker:
     def _require_adoptable(self, was_used: bool) -> None:
         is_empty = True
         for listed in listing(self._backend, layout.RECORDS):
-            stored = layout.Stored.parse(listed.key, listed.modified)
-            if stored is None or stored.form is layout.Form.PATCH:  # Its base has the same signer.
+            stored = layout.RecordObject.parse(listed.key, listed.modified)
+            if stored is None or stored.form is layout.ObjectFormat.PATCH:  # Its base has the same signer.
                 continue
             is_empty = False
             try:

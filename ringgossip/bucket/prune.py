@@ -11,7 +11,7 @@ from itertools import pairwise
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import listing, prefetched
 from ringgossip.bucket.index import Damaged, Index
-from ringgossip.bucket.layout import Description, Form, Stored, short
+from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import Prune, Unproven
@@ -64,37 +64,39 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
 def _delete_unfinished(index: Index, record: Record) -> None:
     """Delete the files of a version, unless a record object has completed it after all."""
     backend = index.backend
-    versions = (Stored.parse(listed.key) for listed in listing(backend, layout.records_of(record.key.hash)))
+    versions = (
+        RecordObject.parse(listed.key) for listed in listing(backend, layout.records_of(record.key.hash))
+    )
     if not any(stored.sequence == record.sequence for stored in filter(None, versions)):
         files = [listed.key for listed in listing(backend, layout.files_of(record))]
         list(prefetched(backend.delete, files, index.threads))
 
 
-def _verified(index: Index, stored: Stored) -> Description | None:
+def _verified(index: Index, stored: RecordObject) -> Description | None:
     try:
         return index.read(stored)[0]
     except Damaged:
         return None
 
 
-def _delete(index: Index, key: ArtifactKey, group: list[Stored]) -> None:
+def _delete(index: Index, key: ArtifactKey, group: list[RecordObject]) -> None:
     backend = index.backend
     content = [one.key for one in listing(backend, layout.version_folder(key, group[0]))]
-    content += [layout.patch_key(key, stored) for stored in group if stored.form is Form.PATCH]
+    content += [layout.patch_key(key, stored) for stored in group if stored.form is ObjectFormat.PATCH]
     list(prefetched(backend.delete, content, index.threads))
     for stored in reversed(group):  # Newest first, so that the rest remains one chain.
         backend.delete(stored.key)
 
 
-def _by_base(newest_first: list[Stored]) -> list[list[Stored]]:
+def _by_base(newest_first: list[RecordObject]) -> list[list[RecordObject]]:
     """Group versions by their base. Each group starts with its base; the most recently used comes first."""
-    groups: list[list[Stored]] = []
-    by_content: dict[str, list[Stored]] = {}
+    groups: list[list[RecordObject]] = []
+    by_content: dict[str, list[RecordObject]] = {}
     for stored in reversed(newest_first):
-        if stored.form is Form.FILE:
+        if stored.form is ObjectFormat.FILE:
             groups.append([stored])
             by_content[short(stored.root)] = groups[-1]
-        elif stored.form is not Form.WITHDRAWN and (
+        elif stored.form is not ObjectFormat.WITHDRAWN and (
             group := by_content.get(stored.parent or short(stored.root))
         ):
             group.append(stored)
@@ -102,5 +104,5 @@ def _by_base(newest_first: list[Stored]) -> list[list[Stored]]:
     return sorted(groups, key=lambda group: (-group[-1].sequence, -group[0].sequence))
 
 
-def _is_linear(group: list[Stored]) -> bool:
+def _is_linear(group: list[RecordObject]) -> bool:
     return all((one.parent or short(one.root)) == short(before.root) for before, one in pairwise(group))

@@ -41,7 +41,7 @@ BROKEN_RULE = re.compile(
 TOO_NEW = re.compile(r"malformed database schema .*(syntax error|unknown table option|unrecognized|no such)")
 
 
-class Version(NamedTuple):
+class BucketVersion(NamedTuple):
     """A base (`parent` is empty) or a patch."""
 
     sequence: int
@@ -51,9 +51,9 @@ class Version(NamedTuple):
     kind: str = "games"
 
 
-def versions(copy: Path) -> "dict[str, list[Version]]":
+def versions(copy: Path) -> "dict[str, list[BucketVersion]]":
     """Return the bases and patches of each artifact, newest first."""
-    found: dict[str, list[Version]] = {}
+    found: dict[str, list[BucketVersion]] = {}
     for top, pattern in (("files", "*/*"), ("patches", "*-*.gz")):
         for folder in (copy / top).rglob("*@" + "[0-9]" * 16):
             name, _, sequence = folder.relative_to(copy / top).as_posix().rpartition("@")
@@ -61,12 +61,12 @@ def versions(copy: Path) -> "dict[str, list[Version]]":
                 root, _, parent = (path.parent.name if top == "files" else path.stem).partition("-")
                 if top == "patches" or path.name == name.rpartition("/")[2]:
                     found.setdefault(name, []).append(
-                        Version(int(sequence), root, parent, path, name.partition("/")[0])
+                        BucketVersion(int(sequence), root, parent, path, name.partition("/")[0])
                     )
     return {name: sorted(each, key=lambda one: (-one.sequence, one.parent)) for name, each in found.items()}
 
 
-def chain_of(newest_first: "list[Version]") -> "list[Version]":
+def chain_of(newest_first: "list[BucketVersion]") -> "list[BucketVersion]":
     """Return the base and the patches that make the first version; none if one of them is missing."""
     chain = newest_first[:1]
     for version in newest_first:
@@ -90,7 +90,7 @@ def apply(patch: Path, database: Path) -> None:
         file.truncate(size)  # By now gzip has verified its checksum.
 
 
-def is_jsonl(base: Version) -> bool:
+def is_jsonl(base: BucketVersion) -> bool:
     """Return whether a base holds one game per line, or any file, instead of a SQLite database."""
     if base.kind == "files":
         return True
@@ -102,7 +102,7 @@ def is_jsonl(base: Version) -> bool:
     return base.kind == "games" and start.lstrip(b"\xef\xbb\xbf \t\r\n")[:1] in (b"{", b"[")
 
 
-def restore(chain: "list[Version]", target: Path) -> "Version | None":
+def restore(chain: "list[BucketVersion]", target: Path) -> "BucketVersion | None":
     """Build a version in `target`; return the base or patch that is damaged, or None."""
     shutil.copyfile(chain[0].path, target)
     for patch in chain[1:]:
@@ -135,7 +135,7 @@ def check(path: Path) -> "tuple[str, bool]":
     return next(iter(damage + findings), ""), bool(damage)
 
 
-def databases(found: "dict[str, list[Version]]") -> "Iterator[str]":
+def databases(found: "dict[str, list[BucketVersion]]") -> "Iterator[str]":
     """Yield a line for each artifact that has a SQLite database or JSON Lines as its base."""
     for name, each in sorted(found.items()):
         bases = [one for one in each if not one.parent]

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused, part_bytes
-from ringgossip.bucket.layout import Stored
+from ringgossip.bucket.layout import RecordObject
 from ringgossip.config.proxy import is_socks
 
 NO_KEYS: Final = (
@@ -278,7 +278,7 @@ def _require_sorted(page: list[Listed]) -> list[Listed]:
 
     Only record objects are compared, because stores differ in where they sort a folder among longer names.
     """
-    records = filter(None, (Stored.parse(listed.key) for listed in page))
+    records = filter(None, (RecordObject.parse(listed.key) for listed in page))
     order = [(stored.key_hash, -stored.sequence) for stored in records]
     if order != sorted(order):
         raise BucketError("it does not list objects in key order: turn on sorted listings, or use another")

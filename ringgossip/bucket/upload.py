@@ -18,7 +18,7 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PART_BYTES, Bytes, prefetched
 from ringgossip.bucket.download import Content, Download, local_manifest, require_present
 from ringgossip.bucket.index import Damaged, Index
-from ringgossip.bucket.layout import Description, Form, Stored, short
+from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
 from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
 from ringgossip.content.descent import Descent, deleted_between, descent, has_deleted_games_of
 from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
@@ -83,7 +83,7 @@ class Uploader:
         description = Description(record, job.certificate)
         if record.withdrawn:
             self._tips.pop(record.key.hash, None)
-            index.write(description, Form.WITHDRAWN)
+            index.write(description, ObjectFormat.WITHDRAWN)
             return Uploaded(is_base=False)
         if job.is_earlier:
             return self._put_earlier(description)
@@ -94,7 +94,7 @@ class Uploader:
             self._put_whole(description)
             return Uploaded(True, problem)
         if tip.record.sequence != record.sequence:
-            index.write(description, Form.SAME)
+            index.write(description, ObjectFormat.SAME)
         return Uploaded(False, problem)
 
     def forget(self, record: Record) -> None:
@@ -117,7 +117,7 @@ class Uploader:
             tip = None
         if tip is not None and tip.record.root == record.root:
             if tip.record.sequence != record.sequence:
-                self._index.write(description, Form.SAME)
+                self._index.write(description, ObjectFormat.SAME)
             new: _Tip | None = tip._replace(record=record)
         else:
             new = None if tip is None else self._put_patch(description, tip, job.is_urgent)
@@ -188,7 +188,11 @@ class Uploader:
         elif tip is not None and entry_of(tip.record) == job.previous and now < tip.checked_at + _RECHECK:
             return tip, ""
         stored = stored_tip(index, job)
-        if stored is None or stored.form is Form.WITHDRAWN or not (is_live or stored.root == record.root):
+        if (
+            stored is None
+            or stored.form is ObjectFormat.WITHDRAWN
+            or not (is_live or stored.root == record.root)
+        ):
             return None, ""
         tip = None
         try:
@@ -229,11 +233,14 @@ class Uploader:
                 size = file.tell()
                 file.seek(0)
                 key = layout.patch_key(
-                    record.key, Stored(b"", record.sequence, record.root, Form.PATCH, short(parent.root))
+                    record.key,
+                    RecordObject(b"", record.sequence, record.root, ObjectFormat.PATCH, short(parent.root)),
                 )
                 self._index.backend.put(key, iter(partial(file.read, _PIECE), b""), size)
             changes = b"".join(at.to_bytes(4, "big") + manifest.chunk_hash(at) for at in changed)
-            self._index.write(description._replace(patch_bytes=size), Form.PATCH, short(parent.root), changes)
+            self._index.write(
+                description._replace(patch_bytes=size), ObjectFormat.PATCH, short(parent.root), changes
+            )
             for at, new in zip(changed, digests):
                 cache.put(at, manifest.chunk_hash(at), new)
             if cached is None:
@@ -266,7 +273,7 @@ class Uploader:
             self._index.backend.put(
                 layout.file_key(record), self._read(record, [(0, record.size)]), record.size
             )
-        self._index.write(description, Form.FILE, "", manifest.hashes, listing)
+        self._index.write(description, ObjectFormat.FILE, "", manifest.hashes, listing)
         self._sent.pop(entry_of(record), None)
 
     def _remembered(self, manifest: Manifest, cache: DigestCache) -> Iterator[Bytes]:
@@ -313,7 +320,7 @@ class Uploader:
         return listing
 
 
-def stored_tip(index: Index, job: Upload) -> Stored | None:
+def stored_tip(index: Index, job: Upload) -> RecordObject | None:
     """Return the newest stored version up to the job's. Of two with one sequence, prefer a known one."""
     versions = index.versions(job.record.key.hash, job.record.sequence)
     if (first := next(versions, None)) is None:

@@ -23,7 +23,7 @@ import trio
 from ringgossip._base import disks
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import exists, is_dir
-from ringgossip._base.progress import Progress
+from ringgossip._base.progress import ThreadProgress
 from ringgossip._base.text import bytes_text, names_text, printable, quoted, seconds_text
 from ringgossip._base.volumes import Volume
 from ringgossip.cli.config import draft_of_new_node
@@ -774,7 +774,7 @@ def _check_disks(config: PeerConfig) -> list[Finding]:
 
 def _unless_stalled(check: Callable[[], T]) -> T | None:
     """Return the result of a check of the user's folders; None if one hangs, which the peer then names."""
-    progress = Progress()
+    progress = ThreadProgress()
     outcome: Future[T] = Future()
 
     def run() -> None:

@@ -22,7 +22,7 @@ _RECOVERY_INTERVALS: Final = 6  # Recoveries get one line in this many intervals
 _MAX_LOST: Final = 1024
 
 
-class Summary(NamedTuple):
+class SummaryLine(NamedTuple):
     """One line of the log."""
 
     text: str
@@ -68,7 +68,7 @@ class EventSummary:
         group.counted += 1
         return False
 
-    def take(self, *, is_last: bool = False) -> list[Summary]:
+    def take(self, *, is_last: bool = False) -> list[SummaryLine]:
         """Return a line for each group that is due and has counted events. One without begins afresh."""
         lines = []
         for key, group in list(self._groups.items()):
@@ -83,12 +83,12 @@ class EventSummary:
         return lines
 
 
-def _summary(group: _Group, author: str) -> Summary:
+def _summary(group: _Group, author: str) -> SummaryLine:
     text = sentence(group.last)
     if group.counted > 1:
         files = f" for files of {author}" if author else ""
         text += f" (and {group.counted - 1:,} more like it{files})"
-    return Summary(text, level(group.last))
+    return SummaryLine(text, level(group.last))
 
 
 def _author_of(event: Event) -> str | None:

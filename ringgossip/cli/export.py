@@ -179,7 +179,7 @@ _LEAVING = 15  # seconds allowed after the drain, for leaving the cluster and fo
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class ExportTarget:
     """An export target: its default file name, its source, and the user's next step."""
 
     file: str
@@ -188,21 +188,21 @@ class Target:
 
 
 TARGETS = {
-    "systemd": Target(
+    "systemd": ExportTarget(
         "ringgossip.service",
         "save it as /etc/systemd/system/ringgossip.service, stop a peer that you started by hand, then: "
         "systemctl daemon-reload && systemctl enable --now ringgossip",
     ),
-    "docker": Target("Dockerfile", "save it beside ringgossip's pyproject.toml, and build the image"),
-    "compose": Target("compose.yaml", "save it, then: RINGGOSSIP_JOIN=TOKEN docker compose up -d"),
-    "kubernetes": Target("kubernetes.yaml", "its first lines say how to start it"),
-    "vast": Target(
+    "docker": ExportTarget("Dockerfile", "save it beside ringgossip's pyproject.toml, and build the image"),
+    "compose": ExportTarget("compose.yaml", "save it, then: RINGGOSSIP_JOIN=TOKEN docker compose up -d"),
+    "kubernetes": ExportTarget("kubernetes.yaml", "its first lines say how to start it"),
+    "vast": ExportTarget(
         "onstart.sh", "its first lines say which variables it needs, and which folders it uses", "rented.sh"
     ),
-    "prometheus": Target(
+    "prometheus": ExportTarget(
         "ringgossip.rules.yaml", "its first lines say what to add to prometheus.yml", "alerts.yaml"
     ),
-    "grafana": Target("ringgossip.json", "import it: Dashboards, New, Import", dashboard),
+    "grafana": ExportTarget("ringgossip.json", "import it: Dashboards, New, Import", dashboard),
 }
 
 

@@ -13,7 +13,7 @@ from ringgossip.node.sharing.scanning import scan_folder
 _BYTES_PER_FILE: Final = 8192  # its rows in the index, and the rest of its last block; an estimate
 
 
-class Backlog(NamedTuple):
+class SelectedFiles(NamedTuple):
     """The files that one `share:` entry selects."""
 
     share: ShareFolder
@@ -37,12 +37,12 @@ class Backlog(NamedTuple):
         return f"{share.kind} {' '.join(globs_of(share.match))} in {share.folder}: {amount}"
 
 
-def backlog_of(share: ShareFolder) -> Backlog:
+def backlog_of(share: ShareFolder) -> SelectedFiles:
     """Count the files of an entry, without opening any. Raises `OSError` if its folder cannot be read."""
     if not os.path.lexists(share.folder):
-        return Backlog(share, 0, 0)  # A program may create it later.
+        return SelectedFiles(share, 0, 0)  # A program may create it later.
     sizes = [state.size for name, state in scan_folder(share) if not name.endswith(share.sidecars)]
-    return Backlog(share, len(sizes), sum(sizes))
+    return SelectedFiles(share, len(sizes), sum(sizes))
 
 
 def after_storing(use: DiskUse, size: int) -> DiskUse:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from ringgossip.cli.event_summary import EventSummary
     from ringgossip.config import PeerConfig
-    from ringgossip.node.event_listeners import Listener, Selects
+    from ringgossip.node.event_listeners import EventQueue, Selects
     from ringgossip.node.joining import Joining
     from ringgossip.node.peer import Peer
 
@@ -344,7 +344,7 @@ class _PeerRunner:
         else:
             self._journal.write(say, f"ready: {peer.name} at {peer.address}, data in {data}")
 
-    async def _write_events(self, events: "Listener", news: "Listener", summary: "EventSummary") -> None:
+    async def _write_events(self, events: "EventQueue", news: "EventQueue", summary: "EventSummary") -> None:
         """Print `events` and log `news` as they arrive, from threads because the readers may be slow."""
         import trio
 
@@ -354,7 +354,7 @@ class _PeerRunner:
                 await trio.to_thread.run_sync(try_write, print_json, event.as_dict(), abandon_on_cancel=True)
         self._events_written.set()
 
-    async def _log_news(self, news: "Listener", summary: "EventSummary") -> None:
+    async def _log_news(self, news: "EventQueue", summary: "EventSummary") -> None:
         import trio
 
         from ringgossip.cli.event_summary import INTERVAL

@@ -17,7 +17,7 @@ from ringgossip.content.kinds.games import uri_of
 from ringgossip.errors import OperationFailed
 
 
-class Version(NamedTuple):
+class OtherVersion(NamedTuple):
     """Another version of the database."""
 
     path: Path
@@ -25,7 +25,10 @@ class Version(NamedTuple):
 
 
 def missing_game(
-    path: Path, others: Sequence[Version], only: Sequence[Any] = (), stop: Callable[[], bool] = lambda: False
+    path: Path,
+    others: Sequence[OtherVersion],
+    only: Sequence[Any] = (),
+    stop: Callable[[], bool] = lambda: False,
 ) -> tuple[Any] | None:
     """Return the id (as a 1-tuple) of a game in `path` that none of `others` contains, or None.
 
@@ -35,7 +38,9 @@ def missing_game(
     return _missing_game(path, others, only, stop, dropped=None)
 
 
-def dropped_columns(path: Path, others: Sequence[Version], game: Any, stop: Callable[[], bool]) -> list[str]:
+def dropped_columns(
+    path: Path, others: Sequence[OtherVersion], game: Any, stop: Callable[[], bool]
+) -> list[str]:
     """Return the columns, as `table.column`, for lack of which none of `others` contains a missing game.
 
     Empty if the game differs in anything else, or is not there at all. This only explains a result of
@@ -50,7 +55,7 @@ def dropped_columns(path: Path, others: Sequence[Version], game: Any, stop: Call
 
 def _missing_game(
     path: Path,
-    others: Sequence[Version],
+    others: Sequence[OtherVersion],
     only: Sequence[Any],
     stop: Callable[[], bool],
     dropped: list[str] | None,

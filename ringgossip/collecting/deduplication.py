@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ringgossip.collecting.games import Copy, fingerprint, moves_of, quoted, same
+from ringgossip.collecting.games import GameCopy, fingerprint, moves_of, quoted, same
 from ringgossip.collecting.rows import Copier
 from ringgossip.collecting.source import Source, is_kept
 from ringgossip.collecting.tables import Layouts
@@ -58,9 +58,9 @@ class Merge:
         self._seen: dict[Any, tuple[int, Any, Any, bytes]] = {}
         # The games to write: id in the collected database -> (id in the source, whether the game is new).
         self._plan: dict[Any, tuple[Any, bool]] = {}
-        self._texts: dict[Any, Copy] = {}  # The copies of the games in `_plan`, by collected id.
+        self._texts: dict[Any, GameCopy] = {}  # The copies of the games in `_plan`, by collected id.
 
-    def run(self, copies: Sequence[Copy]) -> None:
+    def run(self, copies: Sequence[GameCopy]) -> None:
         """Classify all copies, and write the result."""
         for copy in self._decide_plain(copies):
             self._decide(copy)
@@ -68,7 +68,7 @@ class Merge:
             self._copier.write([(theirs, ours, is_new) for ours, (theirs, is_new) in self._plan.items()])
         self._count()
 
-    def _decide_plain(self, copies: Sequence[Copy]) -> list[Copy]:
+    def _decide_plain(self, copies: Sequence[GameCopy]) -> list[GameCopy]:
         """Fast path: handle clearly new games and exact duplicates in bulk; return the remaining copies."""
         ids = [copy.id for copy in copies]
         query = f"SELECT source_id FROM collected_copies WHERE source = {self._number} AND source_id"
@@ -101,11 +101,11 @@ class Merge:
         self._store([(copy, copy.id) for copy in plain])
         return others
 
-    def _adds_nothing(self, copy: Copy, content: bytes, layout: int | None, origin: str) -> bool:
+    def _adds_nothing(self, copy: GameCopy, content: bytes, layout: int | None, origin: str) -> bool:
         is_covered = not self._layouts.missing(layout, self._copier.layout)
         return content == copy.quick and is_covered and origin != self._source.origin
 
-    def _decide(self, copy: Copy) -> None:
+    def _decide(self, copy: GameCopy) -> None:
         """Plan what to do with one copy, and record it as seen."""
         found = self._execute(
             "SELECT game_id, row FROM collected_copies WHERE source = ? AND source_id = ?",
@@ -157,7 +157,7 @@ class Merge:
 
     # --- identifying a game -----------------------------------------------------------------------
 
-    def _find(self, copy: Copy) -> tuple[Any, bool]:
+    def _find(self, copy: GameCopy) -> tuple[Any, bool]:
         """Return (id of the game with this copy's moves or None, whether those are only its former moves)."""
         owner = self._owner(copy.id)
         if owner is not None and owner.content == copy.quick:
@@ -215,7 +215,9 @@ class Merge:
 
     # --- storing a game ---------------------------------------------------------------------------
 
-    def _store(self, games: Sequence[tuple[Copy, Any]], revision: int = 1, kept: int | None = None) -> None:
+    def _store(
+        self, games: Sequence[tuple[GameCopy, Any]], revision: int = 1, kept: int | None = None
+    ) -> None:
         """Plan to write (copy, collected id) pairs. `kept` is the layout of the values to retain."""
         source = self._source
         self._games[source.origin, source.artifact] += len(games)
@@ -236,7 +238,7 @@ class Merge:
             self._plan[game] = copy.id, revision == 1
             self._texts[game] = copy
 
-    def _fill(self, copy: Copy, game: Any, owner: _Owner) -> None:
+    def _fill(self, copy: GameCopy, game: Any, owner: _Owner) -> None:
         """Fill in a game's missing columns and tables from a copy; a change gives it a new sequence."""
         missing = self._layouts.missing(owner.layout, self._copier.layout)
         if not missing:
@@ -252,7 +254,7 @@ class Merge:
                 (game,),
             )
 
-    def _update(self, copy: Copy, game: Any, owner: _Owner) -> None:
+    def _update(self, copy: GameCopy, game: Any, owner: _Owner) -> None:
         """Apply the owner's update to a game. Copies with its former moves still count as duplicates."""
         kept = owner.layout
         if copy.quick != owner.content and self._fingerprint(game) != copy.fingerprint():

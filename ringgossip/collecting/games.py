@@ -368,7 +368,7 @@ class Rules:
 
 
 @dataclass(slots=True)
-class Copy:
+class GameCopy:
     """One complete game as read from one source.
 
     The expensive `fingerprint` is only compared between games with the same cheap `sketch`.
@@ -441,7 +441,7 @@ def row_mark(row: tuple[Any, ...]) -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class GameToRead:
     """A game to read: its id, its row hash, its target database, and its declared number of moves."""
 
     id: Any
@@ -452,7 +452,7 @@ class Wanted:
 
 def reader(
     database: sqlite3.Connection, rules: Rules, shape: Shape
-) -> Callable[[Sequence[Wanted]], Iterator[Copy | str]]:
+) -> Callable[[Sequence[GameToRead]], Iterator[GameCopy | str]]:
     """Return a function that reads a batch of games and yields each game's copy, or why it is left out.
 
     That function raises `TooLarge` as soon as it has read more than `rules.max_game_bytes`.
@@ -461,7 +461,7 @@ def reader(
     database.execute("CREATE TEMP TABLE plan(at INTEGER PRIMARY KEY, source_id)")
     is_indexed = False
 
-    def plan(games: Sequence[Wanted]) -> None:
+    def plan(games: Sequence[GameToRead]) -> None:
         nonlocal is_indexed
         if not is_indexed:
             index_rows(database, "main", shape)
@@ -472,11 +472,11 @@ def reader(
     if moves is None:
         held = _row_reader(database, shape, rules.max_game_bytes)
 
-        def read_rows(games: Sequence[Wanted]) -> Iterator[Copy | str]:
+        def read_rows(games: Sequence[GameToRead]) -> Iterator[GameCopy | str]:
             plan(games)
             for game, rows in zip(games, held(len(games)), strict=True):
                 content = repr((game.group, game.id, rows if any(rows) else game.row))
-                yield Copy(game.id, game.row, game.group, [], _digest(content), len(content))
+                yield GameCopy(game.id, game.row, game.group, [], _digest(content), len(content))
 
         return read_rows
 
@@ -485,7 +485,7 @@ def reader(
         "ORDER BY plan.at, theirs.move_number"
     )
 
-    def read_games(games: Sequence[Wanted]) -> Iterator[Copy | str]:
+    def read_games(games: Sequence[GameToRead]) -> Iterator[GameCopy | str]:
         plan(games)
         found: list[list[Any]] = [[] for _ in games]
         left = rules.max_game_bytes
@@ -503,7 +503,7 @@ def reader(
                 text = ",".join(moves)
             except TypeError:
                 text = repr(moves)
-            yield Copy(game.id, game.row, game.group, moves, _digest(text), len(text))
+            yield GameCopy(game.id, game.row, game.group, moves, _digest(text), len(text))
 
     return read_games
 

@@ -16,10 +16,10 @@ from urllib.parse import quote
 
 from ringgossip._base.paths import exists
 from ringgossip.collecting.faults import SKIPPED, describe, is_corruption
-from ringgossip.collecting.games import Copy, Rules, Wanted
-from ringgossip.collecting.progress import Progress, Sequences, remove
-from ringgossip.collecting.source import BATCH_BYTES, Anchors, Reading, Row, Source
-from ringgossip.collecting.target import Target
+from ringgossip.collecting.games import GameCopy, GameToRead, Rules
+from ringgossip.collecting.progress import ProgressStore, Sequences, remove
+from ringgossip.collecting.source import BATCH_BYTES, Anchors, GameRow, Reading, Source
+from ringgossip.collecting.target import CollectedDatabase
 from ringgossip.errors import OperationFailed
 
 BATCH: Final = 250  # games per transaction; users who write to a collected database wait for one batch
@@ -45,10 +45,10 @@ class Merger:
         self._folder = folder
         self._rules = rules
         self._batch = batch
-        self.progress = Progress(folder / f".{quote(rules.root, safe='')}.progress")
+        self.progress = ProgressStore(folder / f".{quote(rules.root, safe='')}.progress")
         self.progress.retry_skipped()
         self._sequences = Sequences(folder)
-        self._targets: dict[str, Target] = {}
+        self._targets: dict[str, CollectedDatabase] = {}
         self._reader = ThreadPoolExecutor(1, "ringgossip games")
         self._begun: _Pass | None = None  # the next source, opened for read-ahead
 
@@ -165,7 +165,7 @@ class Merger:
         batch = begun.batch = next(begun.ahead, None)
         begun.reads = None if batch is None else self._reader.submit(begun.reading.read, batch.games)
 
-    def _batches(self, begun: "_Pass") -> "Iterator[_Batch]":
+    def _batches(self, begun: "_Pass") -> "Iterator[_RowBatch]":
         reading = begun.reading
         waiting = self.progress.waiting(reading.source.key)
         while waiting:
@@ -237,10 +237,10 @@ class Merger:
 
     # --- batches ----------------------------------------------------------------------------------
 
-    def _sort(self, reading: Reading, rows: list[Row], anchors: Anchors | None = None) -> "_Batch":
+    def _sort(self, reading: Reading, rows: list[GameRow], anchors: Anchors | None = None) -> "_RowBatch":
         """Split rows into games to read, games that are known, and games that are left out."""
-        source, batch = reading.source, _Batch(len(rows), anchors)
-        found: dict[str, list[Wanted]] = {}
+        source, batch = reading.source, _RowBatch(len(rows), anchors)
+        found: dict[str, list[GameToRead]] = {}
         for row in rows:
             if isinstance(row.game, str):
                 batch.left_out[row.id] = row.game
@@ -259,7 +259,7 @@ class Merger:
                     batch.games.append(game)
         return batch
 
-    def _take(self, reading: Reading, batch: "_Batch", was_read: int, checked: int) -> None:
+    def _take(self, reading: Reading, batch: "_RowBatch", was_read: int, checked: int) -> None:
         """Write a batch to the collected databases, and record the progress."""
         source, progress = reading.source, self.progress
         reading.verify()  # Do not skip games because another program modified the file.
@@ -296,7 +296,7 @@ class Merger:
         limit = self._rules.max_databases
         return len(self._targets) < limit and len(self._names() - {name}) < limit
 
-    def _target(self, name: str, *, check: bool = False) -> Target:
+    def _target(self, name: str, *, check: bool = False) -> CollectedDatabase:
         """Return a collected database; with `check`, reopen it if its files were deleted or are damaged."""
         target, path = self._targets.get(name), self._path(name)
         if target is not None:
@@ -307,26 +307,26 @@ class Merger:
                 _set_aside(path)
         self._sequences.advance(name, self.progress.last_number(name))
         try:
-            target = Target(path, self._rules, self._sequences)
+            target = CollectedDatabase(path, self._rules, self._sequences)
         except sqlite3.DatabaseError as error:
             if not is_corruption(error):
                 raise
             _set_aside(path)
-            target = Target(path, self._rules, self._sequences)
+            target = CollectedDatabase(path, self._rules, self._sequences)
         self._targets[name] = target
         self.progress.compare(name, target.identity, target.commits)
         return target
 
 
 @dataclass(slots=True)
-class _Batch:
+class _RowBatch:
     """A batch of rows from a source, and the outcome for each."""
 
     size: int
     anchors: Anchors | None
     names: set[str] = field(default_factory=set)
-    games: list[Wanted] = field(default_factory=list)
-    copies: dict[str, list[Copy]] = field(default_factory=dict)
+    games: list[GameToRead] = field(default_factory=list)
+    copies: dict[str, list[GameCopy]] = field(default_factory=dict)
     left_out: dict[Any, str] = field(default_factory=dict)
     taken: list[Any] = field(default_factory=list)
 
@@ -341,9 +341,9 @@ class _Pass:
     checked: int
     start: Any = None
     anchors: Anchors = field(default_factory=list)
-    ahead: Iterator[_Batch] = field(default_factory=lambda: iter(()))
-    batch: _Batch | None = None
-    reads: "Future[list[tuple[Any, Copy | str]]] | None" = None
+    ahead: Iterator[_RowBatch] = field(default_factory=lambda: iter(()))
+    batch: _RowBatch | None = None
+    reads: "Future[list[tuple[Any, GameCopy | str]]] | None" = None
 
 
 def _set_aside(path: Path) -> None:

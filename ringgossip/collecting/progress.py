@@ -1,6 +1,6 @@
 """Collector state outside the collected databases: read positions, and the sequence numbers assigned.
 
-`Progress` only saves work: if it is lost, or older than the collected databases, rows are read again and
+`ProgressStore` only saves work: if it is lost, or older than the collected databases, rows are read again and
 recognised as duplicates. `Sequences` must outlive the databases, so it is stored outside their folder.
 """
 
@@ -40,7 +40,7 @@ CREATE TABLE IF NOT EXISTS numbers(name TEXT PRIMARY KEY, sequence INTEGER) WITH
 """
 
 
-class Progress:
+class ProgressStore:
     """An SQLite database of how far each source has been read; it is recreated if damaged."""
 
     def __init__(self, path: Path) -> None:
@@ -236,7 +236,7 @@ class Sequences:
         try:
             return {name: int(number) for name, number in json.loads(self._path.read_bytes()).items()}
         except (FileNotFoundError, ValueError, TypeError, AttributeError):
-            return {}  # Losing this file is tolerable: the databases and `Progress` also store the numbers.
+            return {}  # The loss is tolerable: the databases and `ProgressStore` also have the numbers.
 
     def last(self, name: str) -> int:
         """Return the highest number of this database; 0 if there was none."""

@@ -12,10 +12,10 @@ from ringgossip._base.compat import limit_length, limited
 from ringgossip.collecting.faults import SKIPPED, describe, is_transient, isolate, printable
 from ringgossip.collecting.games import (
     NO_GROUP,
-    Copy,
+    GameCopy,
+    GameToRead,
     Rules,
     Shape,
-    Wanted,
     index_rows,
     left_out,
     quoted,
@@ -60,12 +60,12 @@ class SourceReplaced(OperationFailed):
     """The file was replaced or modified while it was read."""
 
 
-class Row(NamedTuple):
+class GameRow(NamedTuple):
     """One row of the root table: the game to read, or why it is left out."""
 
     position: Any
     id: Any
-    game: Wanted | str
+    game: GameToRead | str
 
 
 def connect(uri: str, max_bytes: int, timeout: float = 5.0) -> sqlite3.Connection:
@@ -156,7 +156,7 @@ class Reading:
                 return rowid
         return None
 
-    def after(self, start: Any, limit: int) -> list[Row]:
+    def after(self, start: Any, limit: int) -> list[GameRow]:
         """Return the rows that follow the position `start`; None is the beginning."""
         order = f"ORDER BY {self._position} LIMIT {limit}"
         if start is None:
@@ -164,18 +164,18 @@ class Reading:
         parameter, value = _parameter(start)
         return self._rows(f"WHERE {self._position} > {parameter} {order}", value)
 
-    def with_ids(self, ids: Iterable[Any]) -> list[Row]:
+    def with_ids(self, ids: Iterable[Any]) -> list[GameRow]:
         """Return the rows of those games that still exist."""
         return [row for id_ in ids for row in self._rows(f"WHERE {self._id} = ?", id_)]
 
-    def _rows(self, clauses: str, *given: Any) -> list[Row]:
+    def _rows(self, clauses: str, *given: Any) -> list[GameRow]:
         ask, select = self._database.execute, f"SELECT {self._position}, {self._columns} FROM {self._root}"
         try:
             return [self._row(values) for values in ask(f"{select} {clauses}", given)]
         except sqlite3.Error as error:
             if is_transient(error):
                 raise
-        rows: list[Row] = []
+        rows: list[GameRow] = []
         keys = ask(f"SELECT {self._position}, {limited(self._id)} FROM {self._root} {clauses}", given)
         for position, id_ in keys.fetchall():
             parameter, value = _parameter(position)
@@ -184,10 +184,10 @@ class Reading:
             except sqlite3.Error as error:
                 if is_transient(error):
                     raise
-                rows.append(_unusable(position, id_) or Row(position, id_, SKIPPED + describe(error)))
+                rows.append(_unusable(position, id_) or GameRow(position, id_, SKIPPED + describe(error)))
         return rows
 
-    def _row(self, values: tuple[Any, ...]) -> Row:
+    def _row(self, values: tuple[Any, ...]) -> GameRow:
         rules, places = self._rules, self._column_index
         position, id_ = values[0], values[places[self._shape.root.link.lower()]]
         reason, total = "", None
@@ -195,21 +195,21 @@ class Reading:
             total = values[places["total_moves"]]
             reason = left_out(values[places["game_status"]], total)
         name = database_name(rules.root, [values[places[column.lower()]] for column in rules.by])
-        game = reason or (Wanted(id_, row_mark(values[1:]), name, total) if name else NO_GROUP)
-        return _unusable(position, id_) or Row(position, id_, game)
+        game = reason or (GameToRead(id_, row_mark(values[1:]), name, total) if name else NO_GROUP)
+        return _unusable(position, id_) or GameRow(position, id_, game)
 
     # --- complete games ---------------------------------------------------------------------------
 
-    def read(self, games: Sequence[Wanted]) -> list[tuple[Any, Copy | str]]:
+    def read(self, games: Sequence[GameToRead]) -> list[tuple[Any, GameCopy | str]]:
         """Return the id of each game with its copy, or with the reason why it is left out."""
-        found: list[tuple[Any, Copy | str]] = []
+        found: list[tuple[Any, GameCopy | str]] = []
         size = 0
 
-        def read(some: Sequence[Wanted]) -> None:
+        def read(some: Sequence[GameToRead]) -> None:
             nonlocal size
             for game, copy in list(zip(some, self._read(some), strict=True)):
                 found.append((game.id, copy))
-                if isinstance(copy, Copy):
+                if isinstance(copy, GameCopy):
                     size += copy.size
                     if size > 2 * BATCH_BYTES:  # The batch is larger than estimated, so free the moves.
                         copy.forget_moves()
@@ -261,8 +261,10 @@ def _parameter(value: Any) -> tuple[str, Any]:
     return ("?", value) if _is_valid(value) else ("CAST(? AS TEXT)", value.encode("utf-8", "surrogateescape"))
 
 
-def _unusable(position: Any, id_: Any) -> Row | None:
-    """Return a skipped `Row` if the id is NULL or invalid UTF-8, so unusable for lookups; else None."""
+def _unusable(position: Any, id_: Any) -> GameRow | None:
+    """Return a skipped `GameRow` if the id is NULL or invalid UTF-8, so unusable for lookups; else None."""
     if id_ is None:
-        return Row(position, f"rowid {position}", f"{SKIPPED}its id is NULL")
-    return None if _is_valid(id_) else Row(position, printable(id_), f"{SKIPPED}its id is not valid UTF-8")
+        return GameRow(position, f"rowid {position}", f"{SKIPPED}its id is NULL")
+    return (
+        None if _is_valid(id_) else GameRow(position, printable(id_), f"{SKIPPED}its id is not valid UTF-8")
+    )

@@ -30,7 +30,7 @@ Layout = frozenset[tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class CollectedTable:
     """One table as the collected database has it."""
 
     name: str
@@ -50,7 +50,9 @@ class Stored:
         return _displaced(column) if same(column, self.link) or column.lower() in self.generated else column
 
 
-def read_stored(database: sqlite3.Connection, name: str, root: Table, link: str = "") -> Stored | None:
+def read_stored(
+    database: sqlite3.Connection, name: str, root: Table, link: str = ""
+) -> CollectedTable | None:
     """Return the description of a table in the collected database, or None if it does not exist.
 
     `link` is taken as the column with the game's id if no key of the table identifies one.
@@ -68,7 +70,7 @@ def read_stored(database: sqlite3.Connection, name: str, root: Table, link: str 
     generated = frozenset(row[1].lower() for row in rows if row[6])
     if links and link.lower() not in map(str.lower, links):
         link = links[0]
-    return Stored(name, link or root.link, columns, generated, key)
+    return CollectedTable(name, link or root.link, columns, generated, key)
 
 
 class Layouts:
@@ -108,10 +110,10 @@ class Layouts:
         return number
 
 
-def extend(database: sqlite3.Connection, table: Table, root: Table) -> Stored:
+def extend(database: sqlite3.Connection, table: Table, root: Table) -> CollectedTable:
     """Create or alter a table so that it can hold the rows of a source's `table`; return it."""
 
-    def read() -> Stored:
+    def read() -> CollectedTable:
         found = read_stored(database, table.name, root, table.link)
         assert found is not None
         return found
@@ -194,7 +196,7 @@ def _create(table: Table, columns: list[Column], root: Table) -> str:
     return f"CREATE TABLE main.{quoted(table.name)}({', '.join(parts)})"
 
 
-def _alias(database: sqlite3.Connection, stored: Stored, name: str) -> None:
+def _alias(database: sqlite3.Connection, stored: CollectedTable, name: str) -> None:
     """Make the game's id readable under `name` too."""
     if same(name, stored.link) or name.lower() in stored.generated:
         return
@@ -206,12 +208,12 @@ def _alias(database: sqlite3.Connection, stored: Stored, name: str) -> None:
     database.execute(f"ALTER TABLE {table} ADD COLUMN {quoted(name)} AS ({link})")
 
 
-def _is_not_null(database: sqlite3.Connection, stored: Stored, column: Column) -> bool:
+def _is_not_null(database: sqlite3.Connection, stored: CollectedTable, column: Column) -> bool:
     rows = database.execute(f"PRAGMA main.table_info({quoted(stored.name)})").fetchall()
     return any(row[3] for row in rows if same(row[1], column.name))
 
 
-def _clear_default(database: sqlite3.Connection, stored: Stored, column: Column) -> None:
+def _clear_default(database: sqlite3.Connection, stored: CollectedTable, column: Column) -> None:
     """Set a column to NULL in the games that only had its default because their source lacks it."""
     layouts = Layouts(database).lacking(stored.name.lower(), column.name.lower())
     name = quoted(column.name)
@@ -223,7 +225,7 @@ def _clear_default(database: sqlite3.Connection, stored: Stored, column: Column)
 
 
 def _rebuild(
-    database: sqlite3.Connection, stored: Stored, changed: dict[str, Column], keeps_key: bool
+    database: sqlite3.Connection, stored: CollectedTable, changed: dict[str, Column], keeps_key: bool
 ) -> None:
     """Rewrite a table with other column definitions, as SQLite's page on ALTER TABLE prescribes.
 
@@ -267,7 +269,7 @@ def _parts(create: str) -> list[str]:
     return parts
 
 
-def _index(database: sqlite3.Connection, table: Table, stored: Stored, key: tuple[str, ...]) -> None:
+def _index(database: sqlite3.Connection, table: Table, stored: CollectedTable, key: tuple[str, ...]) -> None:
     """Create the source's indices, and those that replacing a game needs."""
     for name, columns in table.indices:
         with suppress(sqlite3.OperationalError):  # The index's name may clash with one of our tables.
@@ -283,6 +285,6 @@ def _index(database: sqlite3.Connection, table: Table, stored: Stored, key: tupl
         _create_index(database, stored, (stored.name_of(table.renamed),))
 
 
-def _create_index(database: sqlite3.Connection, stored: Stored, columns: tuple[str, ...]) -> None:
+def _create_index(database: sqlite3.Connection, stored: CollectedTable, columns: tuple[str, ...]) -> None:
     name = quoted(f"{OURS}{stored.name}_{'_'.join(columns)}")
     database.execute(f"CREATE INDEX IF NOT EXISTS main.{name} ON {quoted(stored.name)}({_listed(columns)})")

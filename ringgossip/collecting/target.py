@@ -25,7 +25,7 @@ from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip._base.paths import exists
 from ringgossip.collecting.deduplication import Merge, among
 from ringgossip.collecting.faults import is_corruption, isolate
-from ringgossip.collecting.games import Copy, Rules, Shape, quoted, same
+from ringgossip.collecting.games import GameCopy, Rules, Shape, quoted, same
 from ringgossip.collecting.progress import Sequences, inodes, remove, sync
 from ringgossip.collecting.rows import Copier
 from ringgossip.collecting.source import Reading, Source, connect, read_version
@@ -57,7 +57,7 @@ INSERT OR IGNORE INTO collected_state VALUES('identity', hex(randomblob(8))), ('
 """
 
 
-class Target:
+class CollectedDatabase:
     """One collected database. Only the collector adds games; users read it, and may add columns and flags."""
 
     def __init__(self, path: Path, rules: Rules, sequences: Sequences) -> None:
@@ -220,7 +220,7 @@ class Target:
             self._database.execute("DETACH source")
         self._attached, self._is_checked = None, False
 
-    def take(self, reading: Reading, copies: Sequence[Copy]) -> dict[Any, str]:
+    def take(self, reading: Reading, copies: Sequence[GameCopy]) -> dict[Any, str]:
         """Store complete games, in one transaction unless some fail; return the failure reasons by id."""
         if self._attached is not reading:
             self.detach()
@@ -231,7 +231,7 @@ class Target:
             reading.verify()
         return {copy.id: reason for copy, reason in failed}
 
-    def _take(self, reading: Reading, copies: Sequence[Copy]) -> None:
+    def _take(self, reading: Reading, copies: Sequence[GameCopy]) -> None:
         with self._detecting_damage(), self._transaction():
             self._take_version(*reading.schema_version)
             copier = self._copier(reading.stage(self._database, [copy.id for copy in copies]))

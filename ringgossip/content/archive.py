@@ -17,7 +17,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PEER_ID_BYTES, PeerId
 
 # A stored summary is `_NUMBERS` and then its `Group`: signer, end, may_hide, and the name of the catalog set.
-_NUMBERS: Final = struct.Struct(">QQQQ8sI")  # the fields of `Summary` from `sequence` to `tag`
+_NUMBERS: Final = struct.Struct(">QQQQ8sI")  # the fields of `ArchiveSummary` from `sequence` to `tag`
 _ROW: Final = struct.Struct(f">{HASH_BYTES}sQQQQ8sII")  # in memory: key hash, `_NUMBERS`, index of the group
 _CACHED: Final = 4096  # records that stay decoded after a read; about 6 MB
 
@@ -31,7 +31,7 @@ class ArchiveReason(IntEnum):
     RETIRED = 3
 
 
-class Entry(NamedTuple):
+class ArchiveEntry(NamedTuple):
     """What the store keeps about an archived record, beside the record."""
 
     key_hash: bytes
@@ -43,7 +43,7 @@ class ArchiveStore(Protocol):
     """The driver's side of the archive."""
 
     def entries(self) -> Iterable[tuple[bytes, bytes, bytes]]:
-        """Yield every stored `Entry`, in the order of the key hashes."""
+        """Yield every stored `ArchiveEntry`, in the order of the key hashes."""
 
     def record(self, record_hash: bytes) -> Record | None:
         """Return a stored record; None if it is missing or damaged."""
@@ -60,7 +60,7 @@ class Group(NamedTuple):
     may_hide: bool  # `Catalog.hides_older` may be true of them
 
 
-class Summary(NamedTuple):
+class ArchiveSummary(NamedTuple):
     """What is known about an archived record without reading it."""
 
     key_hash: bytes
@@ -83,7 +83,7 @@ class Summary(NamedTuple):
         return self.group.end <= ArchiveReason.COUNTED_OUT
 
 
-def entry_for(record: Record, set_: str, end: ArchiveReason) -> Entry:
+def entry_for(record: Record, set_: str, end: ArchiveReason) -> ArchiveEntry:
     """Return what to store in order to archive a record."""
     may_hide = bool(record.series) or (record.withdrawn and record.attrs.renamed)
     numbers = _NUMBERS.pack(
@@ -95,7 +95,7 @@ def entry_for(record: Record, set_: str, end: ArchiveReason) -> Entry:
         _tag(record.kind, record.name),
     )
     group = record.signer + bytes((end, may_hide)) + set_.encode()
-    return Entry(record.key.hash, record.hash, numbers + group)
+    return ArchiveEntry(record.key.hash, record.hash, numbers + group)
 
 
 def _tag(kind: str, name: str) -> int:
@@ -172,7 +172,7 @@ class Archive:
         self._names[tag >> 16].remove(tag << 32 | index)
         self._counts[index] -= 1
 
-    def find(self, key_hash: bytes) -> Summary | None:
+    def find(self, key_hash: bytes) -> ArchiveSummary | None:
         """Return the summary of an artifact, if its record is archived."""
         rows = self._rows.get(key_hash[:2], b"")
         at = rows.find(key_hash)
@@ -180,10 +180,10 @@ class Archive:
             return None
         return self._summary(_ROW.unpack_from(rows, at))
 
-    def _summary(self, row: tuple[bytes, int, int, int, int, bytes, int, int]) -> Summary:
-        return Summary(*row[:-1], self._groups[row[-1]])
+    def _summary(self, row: tuple[bytes, int, int, int, int, bytes, int, int]) -> ArchiveSummary:
+        return ArchiveSummary(*row[:-1], self._groups[row[-1]])
 
-    def named(self, kind: str, name: str, only_hiding: bool = False) -> list[Summary]:
+    def named(self, kind: str, name: str, only_hiding: bool = False) -> list[ArchiveSummary]:
         """Return the summaries of all origins that used this name."""
         if not self._names:
             return []
@@ -194,7 +194,7 @@ class Archive:
         origins = dict.fromkeys(group.origin for group in groups if group.may_hide or not only_hiding)
         return list(filter(None, (self.find(ArtifactKey(kind, origin, name).hash) for origin in origins)))
 
-    def select(self, test: Callable[[Group], bool]) -> Iterator[Summary]:
+    def select(self, test: Callable[[Group], bool]) -> Iterator[ArchiveSummary]:
         """Yield the summaries of some groups. This passes over all rows, unless no group is selected."""
         wanted = {index for index, group in enumerate(self._groups) if self._counts[index] and test(group)}
         for rows in list(self._rows.values()) if wanted else ():

@@ -38,7 +38,14 @@ from itertools import chain, groupby
 from typing import Final
 
 from ringgossip._base.compat import StrEnum
-from ringgossip.content.archive import Archive, ArchiveReason, ArchiveStore, Entry, Summary, entry_for
+from ringgossip.content.archive import (
+    Archive,
+    ArchiveEntry,
+    ArchiveReason,
+    ArchiveStore,
+    ArchiveSummary,
+    entry_for,
+)
 from ringgossip.content.certificates import Certificates
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.order import precedence
@@ -380,7 +387,7 @@ class Catalog:
             self._roots[kind] = RootIndex(self.records(kind))
         return self._roots[kind].find(root)
 
-    def _named(self, kind: str, name: str, archived: Iterable[Summary] = ()) -> tuple[Record, ...]:
+    def _named(self, kind: str, name: str, archived: Iterable[ArchiveSummary] = ()) -> tuple[Record, ...]:
         records = self.unarchived_records_named(kind, name)
         return tuple(sorted((*records, *filter(None, map(self._read, archived))), key=precedence))
 
@@ -471,7 +478,7 @@ class Catalog:
 
     # --- the archive ------------------------------------------------------------------------------
 
-    def archive_entry(self, record: Record) -> Entry | None:
+    def archive_entry(self, record: Record) -> ArchiveEntry | None:
         """Return what to store in order to archive a record; None if it must stay in memory.
 
         Cutoffs stay, because they decide about other records. So do the records that only a cutoff ends,
@@ -530,7 +537,7 @@ class Catalog:
             self.archive.remove(key_hash)
             self._link(key_hash, record)
 
-    def has_expired(self, summary: Summary) -> bool:
+    def has_expired(self, summary: ArchiveSummary) -> bool:
         """Return whether an archived record has expired by age or by its author's count."""
         return summary.group.end is ArchiveReason.COUNTED_OUT or 0 < summary.expires_at <= self.expired_until
 
@@ -539,7 +546,7 @@ class Catalog:
         summary = self.archive.find(key_hash)
         return None if summary is None else self.digest(summary.group.set).get(key_hash)
 
-    def _read(self, summary: Summary | None) -> Record | None:
+    def _read(self, summary: ArchiveSummary | None) -> Record | None:
         """Read an archived record. An unreadable one leaves the catalog, so that peers send it again."""
         if summary is None or (record_hash := self.archived_hash(summary.key_hash)) is None:
             return None

@@ -362,7 +362,7 @@ _FEW_NODES: Final = 16
 _MAX_IDS: Final = 255
 _MAX_SEARCHED: Final = 2 * MAX_PAYLOAD_BYTES // _SHORT  # entries scanned per WANTS payload
 
-Entry = tuple[bytes, bytes]  # key hash, value hash
+DigestEntry = tuple[bytes, bytes]  # key hash, value hash
 
 
 class Payload(NamedTuple):
@@ -386,8 +386,8 @@ class Step:
     """
 
     replies: list[Payload] = field(default_factory=list)
-    theirs: list[Entry] = field(default_factory=list)
-    ours: list[Entry] = field(default_factory=list)
+    theirs: list[DigestEntry] = field(default_factory=list)
+    ours: list[DigestEntry] = field(default_factory=list)
 
 
 class Walk:
@@ -518,7 +518,7 @@ class _Writer:
 
     def __init__(self, salt: int, max_payloads: int) -> None:
         self.offset = _FIRST_OFFSET + salt % _OFFSETS
-        self.ours: list[Entry] = []
+        self.ours: list[DigestEntry] = []
         self.full = False  # True once something did not fit.
         self._salt = salt
         self._max_payloads = max_payloads

@@ -33,7 +33,7 @@ SAME_STEP: Final = 600_000  # milliseconds within which all ranks of a job finis
 _TOO_SOON_TO_REACT: Final = 5_000  # milliseconds after a publication
 
 
-class Listing(Protocol):
+class CatalogView(Protocol):
     """What `Steps` needs of the catalog."""
 
     expired_until: int
@@ -86,7 +86,7 @@ class Step:
 class Steps:
     """The steps in one catalog, which reports each change of its records."""
 
-    def __init__(self, catalog: Listing) -> None:
+    def __init__(self, catalog: CatalogView) -> None:
         self._catalog = catalog
         self._folders: dict[str, dict[str, dict[ArtifactKey, Record]]] = {}  # by the pattern of the folder
         self._authors: dict[str, Counter[str]] = {}  # likewise

@@ -29,7 +29,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.net.body_cipher import TAG_BYTES
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.bulk_connection import BulkConnection
-from ringgossip.net.inbox import Inbox, Verdict
+from ringgossip.net.inbox import BodyResult, Inbox
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.net.segments import MAX_OPEN_BYTES, Head, OpenBody, Reassembly, Segment, SendLedger
 from ringgossip.net.thread_pools import PAUSE
@@ -59,7 +59,7 @@ class ChannelEvents(Protocol):
     def returned(self, chunks: list[SendChunk]) -> None:
         """Take back chunks that cannot be sent because no connection is left."""
 
-    def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+    def received(self, head: Head, began: float, ended: float, came: memoryview | BodyResult) -> None:
         """Handle a received body: `came` is its verdict, or a borrowed buffer with unverified data."""
 
     def send_acks(self) -> None:
@@ -489,7 +489,7 @@ class BulkChannel:
         self._acknowledge(head)
         if (done := self._reassembly.add(head, data, began)) is None:
             return
-        came: memoryview | Verdict | None = self._inbox.verify(head, done[0])
+        came: memoryview | BodyResult | None = self._inbox.verify(head, done[0])
         if came is None and (came := self._inbox.borrow(head.total, lambda: self._closed)) is not None:
             came[: head.total] = done[0]
         if came is not None:

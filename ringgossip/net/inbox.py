@@ -45,7 +45,7 @@ _ASKED_AT_REST = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class BodyResult:
     """The result of verifying and writing a body.
 
     `good` is what `ChunkWriter.verify_and_write` returned. `problem` describes a local error, if any.
@@ -56,11 +56,11 @@ class Verdict:
     wrong: tuple[int, ...] = ()  # The wrong chunks of a run, whose others were written.
 
     @staticmethod
-    def of(error: Exception) -> "Verdict":
+    def of(error: Exception) -> "BodyResult":
         """Return the verdict on a body whose writer raised `error`."""
         if isinstance(error, RunDamaged):
-            return Verdict(False, wrong=error.wrong)
-        return Verdict(False, describe_failure(error))
+            return BodyResult(False, wrong=error.wrong)
+        return BodyResult(False, describe_failure(error))
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,20 +138,20 @@ class Inbox:
         """Release a borrowed buffer; may be called from any thread."""
         self._fast.give(buffer)
 
-    def verify(self, head: Head, body: memoryview) -> Verdict | None:
+    def verify(self, head: Head, body: memoryview) -> BodyResult | None:
         """Verify and write a body, in a bulk connection's thread; None if it answers no request of ours."""
         question = self._asked.get(head.request)
         if question is None:
             return None
         try:
-            return Verdict(self._write(question.request, question.root, head.chunk, body, None))
+            return BodyResult(self._write(question.request, question.root, head.chunk, body, None))
         except Exception as error:
-            return Verdict.of(error)
+            return BodyResult.of(error)
 
-    def arrived(self, peer: PeerId, head: Head, began: float, came: memoryview | Verdict) -> None:
+    def arrived(self, peer: PeerId, head: Head, began: float, came: memoryview | BodyResult) -> None:
         """Report a received body to the core; `came` is its verdict, or a borrowed buffer."""
         accepted = self._ask(peer, head.request, head.chunk, head.total, began)
-        if isinstance(came, Verdict):
+        if isinstance(came, BodyResult):
             if accepted is not None:
                 self._report(accepted, came)
         elif accepted is None:
@@ -159,7 +159,7 @@ class Inbox:
         else:
             self.complete(Arriving(accepted, came, self._fast))
 
-    def kept(self, peer: PeerId, head: Head, verdict: Verdict) -> None:
+    def kept(self, peer: PeerId, head: Head, verdict: BodyResult) -> None:
         """Report a body that was stored after its link ended, so that it is not requested again."""
         question = self._asked.get(head.request)
         if verdict.good and question is not None:
@@ -183,14 +183,14 @@ class Inbox:
         """Have a worker verify and write a complete body."""
         body, view = arriving.accepted, arriving.data
 
-        def settled(verdict: Verdict) -> None:
+        def settled(verdict: BodyResult) -> None:
             arriving.pool.give(arriving.buffer)
             self._report(body, verdict)
 
         self._workers.submit(
             lambda: self._write(body.request, body.root, body.index, view, body.hash),
-            lambda good: settled(Verdict(good)),
-            lambda error: settled(Verdict.of(error)),
+            lambda good: settled(BodyResult(good)),
+            lambda error: settled(BodyResult.of(error)),
         )
 
     def _write(
@@ -203,7 +203,7 @@ class Inbox:
             self.compressed.keep(root, index, question.base_of(index), bytes(data))
         return good
 
-    def _report(self, body: AcceptBody, verdict: Verdict) -> None:
+    def _report(self, body: AcceptBody, verdict: BodyResult) -> None:
         """Report a stored body as a whole, and any other chunk by chunk."""
         for part in [body] if verdict.good else body.split():
             good = part.index not in verdict.wrong if verdict.wrong else verdict.good

@@ -20,7 +20,7 @@ from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import why_refused
 from ringgossip.net.core_host import CoreHost
-from ringgossip.net.inbox import Arriving, Inbox, Verdict
+from ringgossip.net.inbox import Arriving, BodyResult, Inbox
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.net.path import BlackHoles, RoundTripTime, is_black_hole, is_stalled, peer_host
 from ringgossip.net.routes import Route
@@ -412,10 +412,10 @@ class Link:
         chunk, core = body.chunk, self._host.core
         self._host.perform(core.chunk_sent(self.peer, chunk.request, chunk.index, body.length, now, seconds))
 
-    def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+    def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | BodyResult) -> None:
         """Handle a body from the bulk connections; `came` is its verdict, or a borrowed buffer."""
         if self.end_reason is not None:
-            if isinstance(came, Verdict):
+            if isinstance(came, BodyResult):
                 self._inbox.kept(self.peer, head, came)
             else:
                 self._inbox.give_back(came)

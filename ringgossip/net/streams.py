@@ -24,7 +24,7 @@ from ringgossip.net.buffers import BufferPool
 from ringgossip.net.bulk_channel import BulkChannel, Ending
 from ringgossip.net.bulk_connection import MAGIC, BulkConnection, new_token_and_keys
 from ringgossip.net.core_host import CoreHost
-from ringgossip.net.inbox import Inbox, Verdict
+from ringgossip.net.inbox import BodyResult, Inbox
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.net.path import RoundTripTime
 from ringgossip.net.segments import Head
@@ -103,7 +103,7 @@ class StreamsLink(Protocol):
 
     def body_left(self, body: Body, began: float, ended: float) -> None: ...
 
-    def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None: ...
+    def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | BodyResult) -> None: ...
 
 
 class LinkStreams:
@@ -365,7 +365,7 @@ class LinkStreams:
         self._first_body_at = min(self._first_body_at, trio.current_time())
         self._link.body_left(body, began, ended)
 
-    def received(self, head: Head, began: float, ended: float, came: memoryview | Verdict) -> None:
+    def received(self, head: Head, began: float, ended: float, came: memoryview | BodyResult) -> None:
         """Handle a received body."""
         self._first_body_at = min(self._first_body_at, ended)
         self._link.body_arrived(head, began, ended, came)

@@ -19,7 +19,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import trio
 
 from ringgossip._base.cores import usable_cores
-from ringgossip._base.progress import Progress
+from ringgossip._base.progress import ThreadProgress
 from ringgossip.errors import OperationFailed, PeerGone
 
 T = TypeVar("T")
@@ -119,7 +119,7 @@ class Workers:
         self._jobs: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self.waiting = 0  # jobs that were submitted and are not done; touched in trio's thread only
-        self.progress: Progress | None = None  # Set it on a pool of one thread to follow its jobs.
+        self.progress: ThreadProgress | None = None  # Set it on a pool of one thread to follow its jobs.
         self._closed = False
 
     def submit(
@@ -269,7 +269,7 @@ class Watched(NamedTuple):
 
     folder: Path
     activity: str  # such as "a scan of", for messages
-    progress: Progress
+    progress: ThreadProgress
 
 
 class ThreadPools:
@@ -316,7 +316,7 @@ class ThreadPools:
 
     def watch(self, thread: Workers, folder: Path, activity: str) -> None:
         """Follow the jobs of a folder's thread, for `node/monitoring/stalled_folders.py`."""
-        thread.progress = Progress()
+        thread.progress = ThreadProgress()
         self.watched.append(Watched(folder, activity, thread.progress))
 
     def _add(self, name: str, threads: int, *, patient: bool = False) -> Workers:

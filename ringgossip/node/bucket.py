@@ -31,7 +31,7 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.signer import CredentialsSigner
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.bucket.bucket import BucketView
-from ringgossip.protocol.bucket.jobs import Failed, FailureSource, FetchChunks, Progress, Result
+from ringgossip.protocol.bucket.jobs import Failed, FailureSource, FetchChunks, JobProgress, Result
 from ringgossip.protocol.core import NEVER, UseBucket
 from ringgossip.storage.store import Store
 
@@ -131,7 +131,7 @@ class BucketDriver:
                 return self._take_turn(partial(self._charge_received, effect.ticket, length))
             if monotonic() >= report_at:
                 report_at = monotonic() + _SIGN_OF_LIFE
-                self._mailbox.post(lambda: done(Progress()))
+                self._mailbox.post(lambda: done(JobProgress()))
             return 0
 
         run = partial(self._worker.run, job, copied, throttle)
@@ -192,7 +192,7 @@ class BucketDriver:
             return 0, wait
         if (rate := core.query.rule_settings().bandwidth.receive_bytes_per_second) is not None:
             length = _portion(length, rate, _RECEIVE_SECONDS)
-            self._host.perform(core.bucket_done(ticket, Progress(length), now))
+            self._host.perform(core.bucket_done(ticket, JobProgress(length), now))
         return length, wait
 
     # --- status -----------------------------------------------------------------------------------

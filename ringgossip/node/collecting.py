@@ -38,7 +38,9 @@ _RETRY_SECONDS: Final = 60.0  # Delay before retrying a snapshot that could not 
 _QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
 
-Row = tuple[str | int, ...]  # origin, name, version, epoch, path; size and mtime if the file is verified
+SourceEntry = tuple[
+    str | int, ...
+]  # origin, name, version, epoch, path; size and mtime if the file is verified
 
 
 def _epoch(record: Record) -> str:
@@ -184,7 +186,7 @@ class Collector:
         }
         with suppress(trio.BrokenResourceError):  # `_read_reports` detects the exit.
             await orders.send_all(json.dumps(first).encode() + b"\n")
-            sent: list[Row] | None = None
+            sent: list[SourceEntry] | None = None
             while True:
                 here = self._sources()
                 if here != sent:
@@ -238,10 +240,10 @@ class Collector:
         origin = extract.origin if source is None else source.key.origin
         return origin, f"{extract.name}.{extract.origin}@{extract.sequence}", extract
 
-    def _sources(self) -> list[Row]:
+    def _sources(self) -> list[SourceEntry]:
         now = trio.current_time()
         self._quarantined = {key: each for key, each in self._quarantined.items() if each[0] > now}
-        store, rows = self._engine.store, list[Row]()
+        store, rows = self._engine.store, list[SourceEntry]()
         for origin, name, record in self._databases():
             path, verified = store.path_of(record), store.signature_of(record)
             if path is not None and f"{origin}/{name}" not in self._quarantined:

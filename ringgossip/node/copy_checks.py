@@ -9,7 +9,7 @@ from threading import Event
 import trio
 
 from ringgossip._base.text import names_text, printable
-from ringgossip.collecting.containment import Version, dropped_columns, missing_game
+from ringgossip.collecting.containment import OtherVersion, dropped_columns, missing_game
 from ringgossip.collecting.faults import describe
 from ringgossip.content.kinds.jsonl import is_start_of_any
 from ringgossip.content.record import Record
@@ -99,7 +99,7 @@ class CopyChecks:
                 return None
             return () if is_start else ("",)
         pairs = zip(paths[1:], effect.others, strict=True)
-        versions = [Version(path, other.sequence > record.sequence) for path, other in pairs]
+        versions = [OtherVersion(path, other.sequence > record.sequence) for path, other in pairs]
         compare = partial(missing_game, paths[0], versions, effect.witness, self.stop.is_set)
         if missing := await self._pools.copiers.call(compare):
             return missing
@@ -118,7 +118,7 @@ class CopyChecks:
         versions = []
         for other in effect.others:
             if other_path := self._store.path_of(other):
-                versions.append(Version(other_path, other.sequence > record.sequence))
+                versions.append(OtherVersion(other_path, other.sequence > record.sequence))
         try:
             columns = await self._pools.copiers.call(
                 partial(dropped_columns, path, versions, missing[0], self.stop.is_set)

@@ -17,7 +17,7 @@ _CHECKPOINT_EVERY = 64
 Selects = Callable[[Event], bool]
 
 
-class Listener:
+class EventQueue:
     """An async iterator of events. It ends when the peer stops."""
 
     def __init__(self, most: int = MAX_WAITING, selects: Selects | None = None) -> None:
@@ -46,7 +46,7 @@ class Listener:
         self._closed = True
         self._ready.set()
 
-    def __aiter__(self) -> "Listener":
+    def __aiter__(self) -> "EventQueue":
         return self
 
     async def __anext__(self) -> Event:
@@ -73,7 +73,7 @@ class EventBus:
 
     def __init__(self) -> None:
         self._subscribers: list[Callable[[Event], None]] = []
-        self._listeners: list[Listener] = []
+        self._listeners: list[EventQueue] = []
         self._opening: list[Event] = []  # the first events emitted during startup
         self._is_open = False
         self._changed: trio.Event | None = None  # created on demand by `changed`
@@ -94,9 +94,9 @@ class EventBus:
             self._changed.set()
             self._changed = None
 
-    def add(self, opening: bool = False, selects: Selects | None = None) -> Listener:
+    def add(self, opening: bool = False, selects: Selects | None = None) -> EventQueue:
         """Return a new listener; `remove` it when done. With `opening`, it also gets the startup events."""
-        listener = Listener(selects=selects)
+        listener = EventQueue(selects=selects)
         for event in self._opening if opening else ():
             listener.put(event)
         self._listeners.append(listener)
@@ -107,7 +107,7 @@ class EventBus:
         self._is_open = True
         self._opening.clear()
 
-    def remove(self, listener: Listener) -> None:
+    def remove(self, listener: EventQueue) -> None:
         """Close and unregister a listener."""
         listener.close()
         self._listeners.remove(listener)

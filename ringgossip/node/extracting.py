@@ -40,7 +40,7 @@ class _Changed(OperationFailed):
         super().__init__(f"the file of version {record.sequence} changed while it was compared")
 
 
-class _File(NamedTuple):
+class _OpenDatabase(NamedTuple):
     record: Record
     path: Path
     verified: Signature
@@ -128,14 +128,14 @@ class Extractor:
                 return write_extract(database, target, max_bytes=job.max_bytes, room=room)
 
     @contextmanager
-    def _watched(self, record: Record) -> Iterator[_File]:
+    def _watched(self, record: Record) -> Iterator[_OpenDatabase]:
         """Keep a version's file open, and check at the end that no program has written to it."""
         path = self._store.path_of(record)
         verified = self._store.signature_of(record)
         if path is None or verified is None:
             raise _Changed(record)
         with path.open("rb") as opened:
-            file = _File(record, path, verified, opened)
+            file = _OpenDatabase(record, path, verified, opened)
             try:
                 yield file
             finally:

@@ -39,7 +39,7 @@ from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Emit
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.incoming.changed_replicas import Verdict
+from ringgossip.storage.incoming.changed_replicas import ReplicaFate
 from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
@@ -226,7 +226,7 @@ def deleted_games_of_written_replicas(engine: Engine) -> list[Problem]:
         found.append(problem("deleted_games_set_aside", text, remedy))
     if loss := engine.store.changed_replicas.recent_loss():
         key, verdict = loss
-        limit = "the disk has no room for it" if verdict is Verdict.NO_ROOM else "too many such are kept"
+        limit = "the disk has no room for it" if verdict is ReplicaFate.NO_ROOM else "too many such are kept"
         text = (
             f"games that were deleted from {key.text} were not kept here: its copy was changed, and {limit}"
         )

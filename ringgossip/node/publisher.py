@@ -40,7 +40,7 @@ from ringgossip.node.sharing.selection import shared_names
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only
-from ringgossip.storage.published.prepared import Prepared, Progress
+from ringgossip.storage.published.prepared import Prepared, ProgressCallback
 
 _Answer = Published | PublishRefused
 # A call into the core: it takes a ticket (request id) and the current time, and returns effects.
@@ -56,7 +56,7 @@ class Publication:
     name: str
     metadata: Mapping[str, Scalar]
     replace: bool = False  # allow a name that was published from another path before
-    progress: Progress | None = None
+    progress: ProgressCallback | None = None
     revive: bool = True  # False: a withdrawn artifact stays so until its content or metadata change
     inside: Path | None = None  # `source` must resolve to a path under this folder
     versions: int = 0  # How many versions holders keep. The default, 0, defers to `retention:`.

@@ -26,7 +26,7 @@ from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import FO
 from ringgossip.protocol.replicas.redundancy.repair import Shortage
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.status.overview import Amount, Arrival, NodeView, problems_of
-from ringgossip.protocol.status.views import ArtifactView, Found
+from ringgossip.protocol.status.views import ArtifactView, SearchResults
 from ringgossip.results import Artifact, BreakerShape, DrainResult, SyncResult
 from ringgossip.strategies import NEVER, Plan
 
@@ -273,7 +273,7 @@ def _amounts_to_json(amounts: Iterable[Amount]) -> list[dict[str, Any]]:
     return [asdict(amount) for amount in amounts]
 
 
-def found_to_json(core: "PeerCore", found: Found) -> dict[str, Any]:
+def found_to_json(core: "PeerCore", found: SearchResults) -> dict[str, Any]:
     """Return one page of search results. `count` and `bytes` cover all matches, not only this page."""
     artifacts = [
         artifact_of(view, None).as_dict() | _terms_to_json(core, view.record) for view in found.artifacts

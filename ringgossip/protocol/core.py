@@ -65,7 +65,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.frozen import frozen
-from ringgossip.content.archive import ArchiveStore, Entry
+from ringgossip.content.archive import ArchiveEntry, ArchiveStore
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.manifest import Manifest
@@ -243,7 +243,7 @@ class Persist:
 class ArchiveRecords:
     """Store these ended records with their entries, so that they need not stay in memory."""
 
-    entries: tuple[tuple[Record, Entry], ...]
+    entries: tuple[tuple[Record, ArchiveEntry], ...]
 
 
 @frozen

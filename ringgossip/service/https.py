@@ -50,7 +50,7 @@ _POLICY = ("content-security-policy", "default-src 'none'; base-uri 'none'; fram
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
+class _ServedFile:
     """A downloadable file: a whole artifact, or the byte spans of one file within a folder artifact."""
 
     path: str
@@ -105,7 +105,7 @@ class Files:
             return await self._sum(file)
         return self._serve_file(file, headers, request.method == b"HEAD")
 
-    async def _sum(self, file: _File) -> Page:
+    async def _sum(self, file: _ServedFile) -> Page:
         """Return the file's checksum in the format of `sha256sum`."""
         try:
             found = await self._contents.sha256(file.record, file.spans)
@@ -113,19 +113,19 @@ class Files:
             return text_page(f"{file.path} cannot be read: {error}", 503)
         return text_page(f"{found}  {file.path.rpartition('/')[2]}")
 
-    async def _find(self, path: str, reader: Reader | None) -> _File | None:
+    async def _find(self, path: str, reader: Reader | None) -> _ServedFile | None:
         """Return the file at `path`: an artifact, or a file inside a folder artifact."""
         with suppress(UsageError):
             record = self._contents.find(self._contents.key_of(path))
             if record is not None and _may_read(reader, record.key):
-                return _File(path, record, [(0, record.size)])
+                return _ServedFile(path, record, [(0, record.size)])
         steps = path.split("/")
         for count in range(3, len(steps)):
             with suppress(UsageError):
                 folder = self._contents.find(self._contents.key_of("/".join(steps[:count]) + "/"))
                 if folder is not None and _may_read(reader, folder.key):
                     spans = (await self._contents.files_of(folder)).get("/".join(steps[count:]))
-                    return None if spans is None else _File(path, folder, spans)
+                    return None if spans is None else _ServedFile(path, folder, spans)
         return None
 
     def _missing(self, path: str, reader: Reader | None) -> Page:
@@ -151,7 +151,7 @@ class Files:
             self._dates.popitem(last=False)
         return formatdate(min(seconds, _MAX_DATE), usegmt=True)
 
-    def _serve_file(self, file: _File, headers: Mapping[str, str], head: bool) -> Page | Download:
+    def _serve_file(self, file: _ServedFile, headers: Mapping[str, str], head: bool) -> Page | Download:
         tag, size, modified = f'"{file.root}"', file.size, self._last_modified(file.record)
         about: tuple[tuple[str, str], ...] = (
             ("etag", tag),
@@ -186,7 +186,7 @@ class Files:
         spans = file.part(start, stop)
         return Download(status, about, stop - start, lambda: self._read(file, spans))
 
-    async def _read(self, file: _File, spans: Spans) -> AsyncGenerator[memoryview, None]:
+    async def _read(self, file: _ServedFile, spans: Spans) -> AsyncGenerator[memoryview, None]:
         try:
             async with aclosing(self._contents.read(file.record, spans)) as pieces:
                 async for piece in pieces:
@@ -197,7 +197,7 @@ class Files:
 
     # --- a folder --------------------------------------------------------------------------------
 
-    async def _below(self, folder: str, reader: Reader | None) -> list[_File]:
+    async def _below(self, folder: str, reader: Reader | None) -> list[_ServedFile]:
         """Return all files under `folder`.
 
         A folder artifact is expanded into its files only if `folder` is that artifact or a folder inside it.
@@ -209,10 +209,10 @@ class Files:
             text = record.key.text
             if text.endswith("/") and (text.startswith(folder) or folder.startswith(text)):
                 files = (await self._contents.files_of(record)) if folder.startswith(text) else {"": []}
-                listed = (_File(text + path, record, spans) for path, spans in files.items())
+                listed = (_ServedFile(text + path, record, spans) for path, spans in files.items())
                 found += [file for file in listed if file.path.startswith(folder)]
             elif text.startswith(folder):
-                found.append(_File(text, record, [(0, record.size)]))
+                found.append(_ServedFile(text, record, [(0, record.size)]))
         return sorted(found, key=lambda file: file.path)
 
     async def _list(self, folder: str, headers: Mapping[str, str], reader: Reader | None) -> Page | Download:
@@ -242,7 +242,7 @@ def _may_read(reader: Reader | None, key: ArtifactKey) -> bool:
     return reader is None or reader.may_read(*key)
 
 
-async def _paced(files: list[_File]) -> AsyncGenerator[_File, None]:
+async def _paced(files: list[_ServedFile]) -> AsyncGenerator[_ServedFile, None]:
     for number, file in enumerate(files, 1):
         if number % _ROWS_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
@@ -260,14 +260,14 @@ def _listing(content_type: str, text: str) -> Download:
     return Download(200, headers, len(body), pieces)
 
 
-def _row(file: _File, step: str) -> str:
+def _row(file: _ServedFile, step: str) -> str:
     return (
         f"<td>{bytes_text(file.size)}</td><td>version {file.record.sequence}</td>"
         f'<td><code>{file.root}</code></td><td><a href="{quote(step)}?sha256">sha256</a></td>'
     )
 
 
-def _about(file: _File) -> dict[str, object]:
+def _about(file: _ServedFile) -> dict[str, object]:
     """Return a file's entry in a JSON listing. An unexpanded folder artifact is a single entry."""
     return {
         "artifact": file.record.key.text,

@@ -13,7 +13,7 @@ from ringgossip._base.bit_set import bits_of
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Counted, Listed, Missing
 from ringgossip.bucket.index import Damaged, Index
-from ringgossip.bucket.layout import Description, Form
+from ringgossip.bucket.layout import Description, ObjectFormat
 from ringgossip.bucket.marker import Marker
 from ringgossip.bucket.prune import prune
 from ringgossip.bucket.upload import may_lack_games, stored_tip
@@ -173,7 +173,7 @@ class BucketJobs:
         record, index = job.record, self._index
         description = Description(record, job.certificate)
         if record.withdrawn:
-            index.write(description, Form.WITHDRAWN)
+            index.write(description, ObjectFormat.WITHDRAWN)
             return jobs.Uploaded(is_base=False)
         if not self._disk.has(record.root) or self._disk.unreadable:
             return Failed(FailureSource.LOCAL, "it cannot be read")
@@ -183,11 +183,16 @@ class BucketJobs:
         if tip is not None and tip.entry == entry_of(record) and self._bucket.has(record):
             return jobs.Uploaded(is_base=False)
         with suppress(Damaged):
-            if tip is not None and tip.form is Form.FILE and KINDS[record.kind].live and not job.is_earlier:
+            if (
+                tip is not None
+                and tip.form is ObjectFormat.FILE
+                and KINDS[record.kind].live
+                and not job.is_earlier
+            ):
                 description = self._following(index.read(tip)[0], job)
         index.put(layout.file_key(record))
         self._bucket.manifests[record.root] = self._disk.manifests[record.root]
-        index.write(description, Form.FILE)
+        index.write(description, ObjectFormat.FILE)
         self._bucket.uploads.append((self._core.name, record))
         return jobs.Uploaded(is_base=True)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from ringgossip._base.bit_set import bits_of
-from ringgossip.content.archive import Entry
+from ringgossip.content.archive import ArchiveEntry
 from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
@@ -71,7 +71,7 @@ class Disk:
     store: bytes = b""
     games: dict[bytes, frozenset[int]] = field(default_factory=dict)  # of each database, by content
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
-    archived: dict[bytes, tuple[Record, Entry]] = field(default_factory=dict)  # by record hash
+    archived: dict[bytes, tuple[Record, ArchiveEntry]] = field(default_factory=dict)  # by record hash
     certificates: dict[bytes, None] = field(default_factory=dict)
     spent: BudgetUsed = field(default_factory=BudgetUsed)
     # The latest signed order for a new gossip key, and the rotation step that this peer has reached.
@@ -236,7 +236,7 @@ class Disk:
             self._hold(replace(same[-1], record=record, is_predecessor=False, synced=False))
         self.sync()
 
-    def archive(self, record: Record, entry: Entry) -> bool:
+    def archive(self, record: Record, entry: ArchiveEntry) -> bool:
         """Archive a record, unless another has replaced it; return whether it was archived."""
         if self.records.get(record.key) != record:
             return False
@@ -244,7 +244,7 @@ class Disk:
         self._journal.append(lambda: self.archived.pop(record.hash, None))
         return True
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[ArchiveEntry]:
         """Return the entries of the archive, in the order of the key hashes."""
         return sorted(entry for _, entry in self.archived.values())
 

@@ -68,7 +68,7 @@ from ringgossip.storage.index.lost_files import LostFiles
 from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.published.moving import move_source, release_sources
-from ringgossip.storage.published.prepared import Prepared, Progress
+from ringgossip.storage.published.prepared import Prepared, ProgressCallback
 from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.published.sources import Sources, is_given_up
 from ringgossip.storage.published.unsigned import Unsigned
@@ -79,7 +79,7 @@ from ringgossip.storage.snapshots.samples import Sample
 from ringgossip.storage.upkeep.adoption import UnindexedFiles
 from ringgossip.storage.upkeep.probe import VolumeCapabilities, probe
 from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
-from ringgossip.storage.upkeep.usage import Stored, stored_bytes
+from ringgossip.storage.upkeep.usage import StoredBytes, stored_bytes
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
 
@@ -350,7 +350,7 @@ class Store:
         path: Path,
         name: str,
         metadata: Mapping[str, Scalar] | None = None,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         inside: Path | None = None,
         recycle: bool = False,
         reading: Reading = AS_IT_IS,
@@ -781,7 +781,7 @@ class Store:
         self._space.trash = trash
         self._space.rules = rules
 
-    def stored(self, is_backup: Callable[[Record], bool]) -> Stored:
+    def stored(self, is_backup: Callable[[Record], bool]) -> StoredBytes:
         """Return the bytes that the store takes, by purpose. Never blocks."""
         return stored_bytes(self._holdings, self._spares, is_backup)
 

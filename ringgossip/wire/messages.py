@@ -383,7 +383,7 @@ class HoldingsList(Message):
 # An entry (72 bytes) names a version as in `Holding`: key hash, sequence, root.
 
 Entries = Annotated[bytes, Bytes(72 * 1000, multiple=72)]
-Entry = Annotated[bytes, Bytes(72, 72, multiple=72)]
+PackedEntries = Annotated[bytes, Bytes(72, 72, multiple=72)]
 
 
 MAX_HISTORY_ROWS = 500
@@ -511,14 +511,14 @@ class Pledged(Message):
 class VerifyWanted(Message):
     """Asks the receiver to re-hash this exact version now, then promise to keep it. Reply: `Verified`."""
 
-    entry: Entry
+    entry: PackedEntries
 
 
 @frozen
 class Verified(Message):
     """Reply to `VerifyWanted`. If `granted`, the copy is intact and will be kept for ten minutes."""
 
-    entry: Entry
+    entry: PackedEntries
     granted: bool
 
 
@@ -543,14 +543,14 @@ class SyncDone(Message):
 class SharedPathWanted(Message):
     """Requests the path of this exact version on the shared disk. Reply: `SharedPath`."""
 
-    entry: Entry
+    entry: PackedEntries
 
 
 @frozen
 class SharedPath(Message):
     """Reply to `SharedPathWanted`. `place` is relative to the shared disk's root; empty if not stored."""
 
-    entry: Entry
+    entry: PackedEntries
     place: Annotated[str, Text(4096)]
 
 

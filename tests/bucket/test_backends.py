@@ -14,7 +14,7 @@ import pytest
 from ringgossip.bucket import backend as backends
 from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, Refused, listing, prefetched
 from ringgossip.bucket.folder import FolderBackend
-from ringgossip.bucket.layout import Form, Stored
+from ringgossip.bucket.layout import ObjectFormat, RecordObject
 from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys, proxy_options
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
@@ -232,7 +232,7 @@ def test_store_with_unsorted_listings_is_refused(server: buckets.Server) -> None
     with buckets.proxy_to(server) as proxy:
         backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False)
         for sequence in (1, 2):
-            put(backend, Stored(bytes(32), sequence, bytes(32), Form.FILE).key)
+            put(backend, RecordObject(bytes(32), sequence, bytes(32), ObjectFormat.FILE).key)
         assert len(backend.list("records")) == 2
         two_rows = re.compile(rb"(<Contents>.*?</Contents>)\s*" * 2, re.S)
         proxy.rewrite = lambda path, status, body: (status, two_rows.sub(rb"\2\1", body))

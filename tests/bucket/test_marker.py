@@ -9,7 +9,7 @@ import pytest
 
 from ringgossip.bucket.backend import Backend, BucketError, listing
 from ringgossip.bucket.index import Index
-from ringgossip.bucket.layout import Description, Form
+from ringgossip.bucket.layout import Description, ObjectFormat
 from ringgossip.bucket.marker import FileMemory, Marker
 from ringgossip.protocol.bucket.jobs import Audit, Prune, Rebase, Result, Scan, Scanned, Upload, Uploaded
 from tests.helpers.artifacts import Origin
@@ -68,7 +68,7 @@ def test_one_file_accepts_a_change_for_all_nodes_and_only_once(backend: Backend,
 
 
 def test_unmarked_bucket_belongs_to_the_cluster_that_signed_it(backend: Backend, tmp_path: Path) -> None:
-    Index(backend, Mock(), 1).write(Description(RECORD, UPLOAD.certificate), Form.FILE)
+    Index(backend, Mock(), 1).write(Description(RECORD, UPLOAD.certificate), ObjectFormat.FILE)
     stranger = node(backend, tmp_path / "x", ours=False)
     assert "none of its records" in scan(stranger).reason and not markers(backend)
     assert scan(node(backend, tmp_path / "a")).marker

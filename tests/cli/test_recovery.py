@@ -19,7 +19,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import UsageError
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
 from tests.helpers.forked import Forked
 from tests.helpers.manual import DATA_FOLDER, REPOSITORY, blocks
@@ -121,7 +121,7 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
 def test_several_folders_read_a_former_ledger_at_once(tmp_path: Path) -> None:
     file = tmp_path / "ledger.db"
     with closing(Ledger(file)) as ledger:
-        ledger.put("model.pth", Entry(ArtifactKey("models", "a", "model.pth"), 1, 1))
+        ledger.put("model.pth", DeliveredPath(ArtifactKey("models", "a", "model.pth"), 1, 1))
     with ThreadPoolExecutor(4) as threads:
         assert all(threads.map(read_entries, [file] * 100))
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.collecting.containment import Version, dropped_columns, missing_game
+from ringgossip.collecting.containment import OtherVersion, dropped_columns, missing_game
 from ringgossip.errors import OperationFailed
 from tests.helpers.collected import make
 
@@ -32,7 +32,7 @@ NO_MOVES = "DROP TABLE game_moves;"
 )
 def test_game_is_compared_by_content(tmp_path: Path, kept, other, is_newer: bool, missing: bool) -> None:
     path = make(tmp_path / "kept.db", [1, 2, 3], "", kept)
-    version = Version(make(tmp_path / "other.db", [1, 2, 3, 4], "", other), is_newer)
+    version = OtherVersion(make(tmp_path / "other.db", [1, 2, 3, 4], "", other), is_newer)
     assert missing_game(path, [version]) == (("g2",) if missing else None)
     assert missing_game(path, [version], only=["g1"]) is None
 
@@ -51,7 +51,7 @@ DROP_WINNER = f"{NO_MOVES} ALTER TABLE games DROP winner;"
 )
 def test_game_that_lacks_a_column_is_missing_for_that_reason(tmp_path: Path, other, columns) -> None:
     path = make(tmp_path / "kept.db", [2], "", NO_MOVES)
-    others = [Version(make(tmp_path / "other.db", [2, 3], "", other), is_newer=True)]
+    others = [OtherVersion(make(tmp_path / "other.db", [2, 3], "", other), is_newer=True)]
     assert missing_game(path, others) == ("g2",)
     assert dropped_columns(path, others, "g2", stop=lambda: False) == columns
 
@@ -59,8 +59,8 @@ def test_game_that_lacks_a_column_is_missing_for_that_reason(tmp_path: Path, oth
 def test_several_versions_cover_it_together(tmp_path: Path) -> None:
     path = make(tmp_path / "2.db", [2, 3])
     older, newer = (
-        Version(make(tmp_path / "1.db", [1, 2]), False),
-        Version(make(tmp_path / "3.db", [3]), True),
+        OtherVersion(make(tmp_path / "1.db", [1, 2]), False),
+        OtherVersion(make(tmp_path / "3.db", [3]), True),
     )
     assert missing_game(path, [older]) == ("g3",)
     assert missing_game(path, [older, newer]) is None
@@ -69,4 +69,4 @@ def test_several_versions_cover_it_together(tmp_path: Path) -> None:
 def test_database_without_games_is_never_covered(tmp_path: Path) -> None:
     path = make(tmp_path / "a.db", [], "", "DROP TABLE games")
     with pytest.raises(OperationFailed, match="no table 'games'"):
-        missing_game(path, [Version(path, True)])
+        missing_game(path, [OtherVersion(path, True)])

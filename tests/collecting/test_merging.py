@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringgossip.collecting.games import Rules, Shape, index_rows, read_shape
-from ringgossip.collecting.merging import Merger, Progress
-from ringgossip.collecting.target import Source, Target
+from ringgossip.collecting.merging import Merger, ProgressStore
+from ringgossip.collecting.target import CollectedDatabase, Source
 from tests.helpers.processes import open_files
 from tests.helpers.release_cases import at_release
 from tests.helpers.selfplay import NEWEST, Selfplay, moves_of
@@ -111,7 +111,7 @@ def test_incomplete_games_are_skipped_with_a_reason_until_complete(tmp_path: Pat
     folder = tmp_path / "collected"
     collect(folder, source(node))
     assert set(games(folder)) == {"whole"}
-    with closing(Progress(folder / ".games.progress")) as progress:
+    with closing(ProgressStore(folder / ".games.progress")) as progress:
         assert progress.reasons() == {
             "unfinished": 2,
             "cut off at the move limit": 1,
@@ -125,7 +125,7 @@ def test_incomplete_games_are_skipped_with_a_reason_until_complete(tmp_path: Pat
     )
     collect(folder, source(node))
     assert set(games(folder)) == {"whole", "being played", "lost moves"}
-    with closing(Progress(folder / ".games.progress")) as progress:
+    with closing(ProgressStore(folder / ".games.progress")) as progress:
         assert sum(progress.reasons().values()) == 4
 
 
@@ -377,9 +377,9 @@ def crashing(monkeypatch: pytest.MonkeyPatch, after: int) -> None:
 
         return called
 
-    monkeypatch.setattr(Target, "take", dies(Target.take))
-    monkeypatch.setattr(Progress, "read", dies(Progress.read))
-    monkeypatch.setattr(Progress, "wrote", dies(Progress.wrote))
+    monkeypatch.setattr(CollectedDatabase, "take", dies(CollectedDatabase.take))
+    monkeypatch.setattr(ProgressStore, "read", dies(ProgressStore.read))
+    monkeypatch.setattr(ProgressStore, "wrote", dies(ProgressStore.wrote))
 
 
 NODES = 3

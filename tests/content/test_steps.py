@@ -7,7 +7,7 @@ from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
 from ringgossip.folders.mirror.joint_steps import with_other_machines
-from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
+from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.resuming import broken_step_of, resume_points
 from tests.helpers.artifacts import Origin, manifest_of
 
@@ -115,7 +115,7 @@ def test_later_step_replaces_only_the_files_that_the_job_saved(deleted, state):
     catalog = Catalog(FIRST + "a:s2/model a:s2/rank0 b:s2/rank1 600 a:s1/scores")
     record = catalog.latest("models", deleted)
     verdict = with_other_machines(
-        Verdict([record], ReplacementState.NO_SUCCESSOR, []),
+        Replacement([record], ReplacementState.NO_SUCCESSOR, []),
         catalog.steps.of(record),
         catalog.steps,
         is_in_folder=lambda file: True,

@@ -17,7 +17,7 @@ from ringgossip.content.digest import (
     MAX_WALK_BYTES,
     WANTS,
     Digest,
-    Entry,
+    DigestEntry,
     Payload,
     Walk,
     answer,
@@ -30,10 +30,10 @@ class Talk:
     """Runs one walk between two digests through msgpack, and counts bytes and messages."""
 
     def __init__(self, here: Digest, there: Digest, salt: int = 7) -> None:
-        self.theirs_here: list[Entry] = []
-        self.theirs_there: list[Entry] = []
-        self.ours_here: list[Entry] = []
-        self.ours_there: list[Entry] = []
+        self.theirs_here: list[DigestEntry] = []
+        self.theirs_there: list[DigestEntry] = []
+        self.ours_here: list[DigestEntry] = []
+        self.ours_there: list[DigestEntry] = []
         self.bytes = 0
         self.messages = 0
         walk = Walk(here)

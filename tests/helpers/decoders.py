@@ -102,9 +102,13 @@ def decoders(folder: Path) -> dict[str, Decoder]:
 
     found = {
         "bucket key": Decoder(
-            as_text(layout.Stored.parse),
+            as_text(layout.RecordObject.parse),
             PeerMisbehaved,
-            (layout.Stored(record.key.hash, 7, record.root, layout.Form.PATCH, "0" * 16).key.encode(),),
+            (
+                layout.RecordObject(
+                    record.key.hash, 7, record.root, layout.ObjectFormat.PATCH, "0" * 16
+                ).key.encode(),
+            ),
         ),
         "bucket record": Decoder(
             layout.unpack_description,

@@ -199,11 +199,14 @@ BUGS = {
         ),
     ),
     "inbox_forgets": Bug(
-        "folders_right: an inbox got the same content twice", delivered.Entry, "was_taken", returns(False)
+        "folders_right: an inbox got the same content twice",
+        delivered.DeliveredPath,
+        "was_taken",
+        returns(False),
     ),
     "inbox_remembers_only_the_name": Bug(
         "latest_counts: an inbox lacks new content",
-        delivered.Entry,
+        delivered.DeliveredPath,
         "was_taken",
         lambda original: lambda entry, record: bool(entry.taken),
     ),

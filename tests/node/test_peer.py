@@ -32,7 +32,7 @@ from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.kinds import KINDS
 from ringgossip.net.links import Links
-from ringgossip.node.event_listeners import EventBus, Listener
+from ringgossip.node.event_listeners import EventBus, EventQueue
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.catalog.authorship import ALONE
@@ -263,7 +263,7 @@ async def test_events_are_delivered_and_listening_ends_with_the_peer(config, tmp
 
 
 async def test_slow_listener_drops_the_oldest_events_and_gets_their_count() -> None:
-    listener = Listener(most=2)
+    listener = EventQueue(most=2)
     for number in range(5):
         listener.put(PeerJoined(str(number), ""))
     listener.close()

@@ -14,7 +14,7 @@ import trio
 from ringgossip.node.monitoring import health
 from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.delivery import Delivery
-from ringgossip.storage.delivery.ownership import Found
+from ringgossip.storage.delivery.ownership import PathContent
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import Spares
@@ -58,7 +58,7 @@ def broken_guarantees(top: Path) -> list[str]:
 
 
 def overwrite_users_files(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Delivery, "_take_from_user", lambda _, users: Found(users, Content.of_bytes(b"")))
+    patch.setattr(Delivery, "_take_from_user", lambda _, users: PathContent(users, Content.of_bytes(b"")))
 
 
 def always_say_healthy(patch: pytest.MonkeyPatch) -> None:

@@ -236,7 +236,10 @@ def test_bucket_that_is_pruned_after_its_listing_is_listed_again(
 ) -> None:
     (files := tmp_path / "bucket/files").mkdir(parents=True)
     (files / "stays").write_text("<a:stays:1>")
-    chain = [restore.Version(2, "new", "old", files / "patch"), restore.Version(1, "old", "", files / "base")]
+    chain = [
+        restore.BucketVersion(2, "new", "old", files / "patch"),
+        restore.BucketVersion(1, "old", "", files / "base"),
+    ]
     listings = [{"games/a/one.db": chain}, {}]
     monkeypatch.setattr(restore, "versions", lambda _: listings.pop(0))
     assert labels_in_bucket(files.parent) == {"<a:stays:1>"} and not listings

@@ -33,10 +33,10 @@ NOT_SHARED: Final = (
     "quarantined and archived files, and the folders with the sync daemon's copies",
 )
 
-Entry = dict[str, Any]  # of `share:` or `deliver:`; its keys are printed in this order
+FolderEntry = dict[str, Any]  # of `share:` or `deliver:`; its keys are printed in this order
 
 
-def _entry(kind: str, folder: str, match: str, **keys: Any) -> Entry:
+def _entry(kind: str, folder: str, match: str, **keys: Any) -> FolderEntry:
     return {"kind": kind, "folder": folder, "match": match, **keys}
 
 
@@ -54,7 +54,7 @@ def _folders(host: HostRules) -> dict[str, str]:
     }
 
 
-def _share_with_prefix(folder: str, match: str) -> Entry:
+def _share_with_prefix(folder: str, match: str) -> FolderEntry:
     """Return an entry that shares the databases directly in a folder, with its name as their prefix.
 
     Both data/selfplay and data/games have a canonical_hex8_2p.db. Shared from the parent folder, the first is
@@ -69,7 +69,7 @@ def _share_with_prefix(folder: str, match: str) -> Entry:
     return _entry("games", parent, f"{escape(name)}/{match}", dedupe=True, exclude=exclude)
 
 
-def _merged_entry(host: HostRules) -> Entry | None:
+def _merged_entry(host: HostRules) -> FolderEntry | None:
     """Return the entry that shares a trainer's merged databases, unless played games have that prefix."""
     entry = _share_with_prefix(_folders(host)["games"], _MERGED)
     return entry if host.role == "training" and entry["match"] != f"selfplay/{_MERGED}" else None
@@ -81,7 +81,7 @@ def _merged_names(rules: ClusterRules, host: HostRules) -> list[str]:
     return sorted({f"/games/{_MERGED}", *(f"/{entry['match']}" for entry in entries)})
 
 
-def suggest_share(host: HostRules) -> list[Entry]:
+def suggest_share(host: HostRules) -> list[FolderEntry]:
     """Return `share:` entries: games everywhere, and models and npz where they are made."""
     if host.role == "proxy":
         return []
@@ -115,7 +115,7 @@ def suggest_share(host: HostRules) -> list[Entry]:
     return entries
 
 
-def suggest_deliver(rules: ClusterRules, host: HostRules) -> list[Entry]:
+def suggest_deliver(rules: ClusterRules, host: HostRules) -> list[FolderEntry]:
     """Return `deliver:` rules, only for kinds that the host downloads anyway: a rule implies `want:`."""
     if not (rules.enabled and host.receives):
         return []

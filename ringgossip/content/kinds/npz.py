@@ -16,7 +16,7 @@ from ringgossip.content.kinds.pickles import STOP, has_end
 from ringgossip.content.kinds.zips import (
     DEFLATED,
     MAX_INFLATED_BYTES,
-    Member,
+    ZipMember,
     check_members,
     open_member,
     read_directory,
@@ -119,7 +119,7 @@ def _has_next_array(file: BinaryIO, offset: int) -> bool:
     return False
 
 
-def _check_objects(file: BinaryIO, members: list[Member]) -> None:
+def _check_objects(file: BinaryIO, members: list[ZipMember]) -> None:
     """Refuse a truncated array of objects. After Ctrl-C, numpy closes the zip properly, so all CRCs match."""
     inflated = 0
     for member in members:
@@ -157,7 +157,7 @@ def _literal(text: str) -> object:
         return ast.literal_eval(_LONG.sub("", text))
 
 
-def _check_arrays(file: BinaryIO, members: list[Member], limit: int) -> list[str]:
+def _check_arrays(file: BinaryIO, members: list[ZipMember], limit: int) -> list[str]:
     """Check the headers of the first `limit` arrays against their sizes; return warnings."""
     if not members:
         raise ArtifactRefused("it holds no arrays")

@@ -45,7 +45,7 @@ _MAX_ARCHIVES = 1_000_000
 
 
 @dataclass(slots=True)
-class Member:
+class ZipMember:
     """One file in an archive: its offset, sizes in bytes and expected CRC."""
 
     name: str
@@ -62,7 +62,7 @@ class Member:
         return not self.encrypted and self.method in (STORED, DEFLATED)
 
 
-def read_directory(file: BinaryIO, size: int) -> list[Member]:
+def read_directory(file: BinaryIO, size: int) -> list[ZipMember]:
     """Return the members of the zip in `file`, which has `size` bytes, sorted by offset.
 
     Raises `ArtifactRefused` if parts are missing, overlap or exceed a limit.
@@ -86,7 +86,7 @@ def read_directory(file: BinaryIO, size: int) -> list[Member]:
     return entries
 
 
-def read_head(file: BinaryIO, member: Member, length: int) -> bytes:
+def read_head(file: BinaryIO, member: ZipMember, length: int) -> bytes:
     """Return up to `length` bytes from the start of the member's uncompressed data."""
     file.seek(member.data_offset)
     stored = file.read(min(length, member.stored_size))
@@ -98,7 +98,7 @@ def read_head(file: BinaryIO, member: Member, length: int) -> bytes:
         raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
 
 
-def _stored_pieces(fd: int, member: Member, step: int) -> Iterator[bytes]:
+def _stored_pieces(fd: int, member: ZipMember, step: int) -> Iterator[bytes]:
     offset, end = member.data_offset, member.data_offset + member.stored_size
     while offset < end:
         if not (piece := os.pread(fd, min(step, end - offset), offset)):
@@ -107,7 +107,7 @@ def _stored_pieces(fd: int, member: Member, step: int) -> Iterator[bytes]:
         yield piece
 
 
-def _inflated_pieces(fd: int, member: Member) -> Iterator[bytes]:
+def _inflated_pieces(fd: int, member: ZipMember) -> Iterator[bytes]:
     inflater = igzip_lib.IgzipDecompressor(igzip_lib.DECOMP_DEFLATE)
     try:
         for piece in _stored_pieces(fd, member, _DEFLATED_STEP):
@@ -124,7 +124,7 @@ def _inflated_pieces(fd: int, member: Member) -> Iterator[bytes]:
         raise ArtifactRefused(f"member {member.name!r} is truncated")
 
 
-def _pieces(fd: int, member: Member) -> Iterator[bytes]:
+def _pieces(fd: int, member: ZipMember) -> Iterator[bytes]:
     is_deflated = member.method == DEFLATED
     return _inflated_pieces(fd, member) if is_deflated else _stored_pieces(fd, member, STEP_BYTES)
 
@@ -158,12 +158,12 @@ class _MemberReader(io.RawIOBase):
         return len(data)
 
 
-def open_member(file: BinaryIO, member: Member) -> BinaryIO:
+def open_member(file: BinaryIO, member: ZipMember) -> BinaryIO:
     """Return a member's content as a file that seeks only forward. Reads raise `ArtifactRefused`."""
     return io.BufferedReader(_MemberReader(_pieces(file.fileno(), member)))
 
 
-def check_crc(fd: int, member: Member) -> None:
+def check_crc(fd: int, member: ZipMember) -> None:
     """Read `member` in steps of 1 MiB; raise `ArtifactRefused` unless its size and CRC match."""
     produced = crc = 0
     for piece in _pieces(fd, member):
@@ -176,7 +176,7 @@ def check_crc(fd: int, member: Member) -> None:
         raise ArtifactRefused(f"member {member.name!r} is damaged: its CRC does not match")
 
 
-def _check_crcs(fd: int, members: list[Member]) -> None:
+def _check_crcs(fd: int, members: list[ZipMember]) -> None:
     """Inflate large members side by side. One deflate stream cannot be split, so each takes one core."""
     with ThreadPoolExecutor(min(_MAX_THREADS, usable_cores()), "ringgossip-inflate") as pool:
         checks = []
@@ -193,7 +193,7 @@ def _check_crcs(fd: int, members: list[Member]) -> None:
             pool.shutdown(cancel_futures=True)
 
 
-def check_members(file: BinaryIO, members: list[Member]) -> tuple[str, ...]:
+def check_members(file: BinaryIO, members: list[ZipMember]) -> tuple[str, ...]:
     """Check the CRC of every member; return one warning if some could not be checked.
 
     Raises `ArtifactRefused` for the first that is damaged.
@@ -289,7 +289,7 @@ def _read_end64(file: BinaryIO, end: int) -> tuple[int, int, int, int, int, int,
     raise ArtifactRefused("the zip's 64-bit end record is missing or damaged")
 
 
-def _read_entry(directory: bytes, at: int) -> tuple[Member, int]:
+def _read_entry(directory: bytes, at: int) -> tuple[ZipMember, int]:
     """Parse the entry at `at`; return it and the offset of the next entry.
 
     Its `data_offset` points at the local header until `_resolve_offsets` corrects it.
@@ -317,7 +317,7 @@ def _read_entry(directory: bytes, at: int) -> tuple[Member, int]:
             raise ArtifactRefused(broken) from None
     if method == STORED and not flags & 1 and size != stored_size:
         raise ArtifactRefused(f"member {name[:80]!r} is stored with two sizes")
-    return Member(name, method, bool(flags & 1), crc, stored_size, size, offset), following
+    return ZipMember(name, method, bool(flags & 1), crc, stored_size, size, offset), following
 
 
 def _wide_fields(extra: bytes) -> list[int]:
@@ -332,7 +332,7 @@ def _wide_fields(extra: bytes) -> list[int]:
     return []
 
 
-def _resolve_offsets(file: BinaryIO, entries: list[Member], directory_start: int) -> None:
+def _resolve_offsets(file: BinaryIO, entries: list[ZipMember], directory_start: int) -> None:
     """Set each entry's `data_offset` from its local header, and check that no members overlap."""
     free_from = 0
     for entry in entries:

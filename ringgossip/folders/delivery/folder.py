@@ -6,11 +6,11 @@ from ringgossip.config import DeliverRule
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entries, Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath, Entries
 from ringgossip.protocol.peer.queries import Queries
 
 
-class Folder(Protocol):
+class FolderInterface(Protocol):
     """A delivery folder, in which a `Slot` is one path. `Planner` implements and documents these methods."""
 
     query: Queries
@@ -22,7 +22,7 @@ class Folder(Protocol):
 
     def expected_slot(self, key: ArtifactKey) -> Slot | None: ...
 
-    def entry(self, slot: Slot) -> Entry | None: ...
+    def entry(self, slot: Slot) -> DeliveredPath | None: ...
 
     def has(self, slot: Slot, root: str) -> bool: ...
 

@@ -40,7 +40,7 @@ from ringgossip.folders.delivery.scored_folders import ListingOf, ScoredFolders
 from ringgossip.folders.delivery.sidecars import SidecarDeliveries
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot, WhenMissing
-from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, DeliveredPath, Entries
 from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
@@ -136,7 +136,7 @@ class Planner:
         rule = self.rule_for(key) or next(undecided, None)
         return None if rule is None else Slot.of(key, rule.by_node)
 
-    def entry(self, slot: Slot) -> Entry | None:
+    def entry(self, slot: Slot) -> DeliveredPath | None:
         """Return the entry of a slot's path; None if it has none, or holds a sidecar or another artifact."""
         entry = self.entries.get(slot.path)
         return entry if entry is not None and entry.is_of(slot.kind, slot.name) else None
@@ -395,7 +395,9 @@ class Planner:
             self.held.add(slot)
         return decision.record, decision.swap
 
-    def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | WhenMissing:
+    def _choose(
+        self, slot: Slot, rule: DeliverRule, entry: DeliveredPath | None, now: float
+    ) -> Record | WhenMissing:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
         if entry is None:
             return self._pointers.choose(slot, rule, entry=None, pointers=[], now=now)
@@ -424,7 +426,7 @@ class Planner:
             return WhenMissing.LEAVE  # The driver's periodic check of delivered paths marks it again.
         return chosen
 
-    def _is_expired_copy(self, entry: Entry) -> bool:
+    def _is_expired_copy(self, entry: DeliveredPath) -> bool:
         """Return whether a delivery that is due for removal is a copy whose name has merely expired.
 
         Only such a file can stay for a `latest`: not a link, nor one that a program here has deleted, nor one
@@ -433,7 +435,7 @@ class Planner:
         record = self.query.record(entry.key)
         return not (entry.is_link or entry.is_away or record is None or record.withdrawn)
 
-    def _may_be_last_model(self, entry: Entry) -> bool:
+    def _may_be_last_model(self, entry: DeliveredPath) -> bool:
         """Return whether an expired model must stay, because it may be the only one in the folder.
 
         This node has lost its data folder with all replicas, and the delivered `step-100.pt` has expired
@@ -461,7 +463,7 @@ class Planner:
         self.prefixes.pop(slot, None)
         self.users.pop(slot.path, None)
 
-    def checked(self, slot: Slot, before: Entry | None, now: float) -> None:
+    def checked(self, slot: Slot, before: DeliveredPath | None, now: float) -> None:
         """Finish the check of a slot, whose entry was `before` when the check began.
 
         Schedule the slots that depend on it. If several authors have different data for this one path, also

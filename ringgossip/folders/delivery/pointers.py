@@ -11,15 +11,15 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.named_paths import is_within, named_path
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
-from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.protocol.catalog.choice import Slot, WhenMissing
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 
 
 class PointerDeliveries:
     """Tracks which slots of one delivery folder wait for a target, or stay for a pointer."""
 
-    def __init__(self, folder: Folder, all_: Callable[[], Iterable["PointerDeliveries"]]) -> None:
+    def __init__(self, folder: FolderInterface, all_: Callable[[], Iterable["PointerDeliveries"]]) -> None:
         """`all_` returns this object and its counterparts for the peer's other folders."""
         self._folder = folder
         self._query = folder.query
@@ -50,7 +50,12 @@ class PointerDeliveries:
         )
 
     def choose(
-        self, slot: Slot, rule: DeliverRule, entry: Entry | None, pointers: list[Entry], now: float
+        self,
+        slot: Slot,
+        rule: DeliverRule,
+        entry: DeliveredPath | None,
+        pointers: list[DeliveredPath],
+        now: float,
     ) -> Record | WhenMissing:
         """Return the catalog's choice, given the delivered `pointers` that name the slot's present content.
 
@@ -74,7 +79,7 @@ class PointerDeliveries:
                 self._folder.may_have_older[slot] = None
         return chosen
 
-    def pointing_to(self, slot: Slot) -> list[Entry]:
+    def pointing_to(self, slot: Slot) -> list[DeliveredPath]:
         """Return the delivered pointers that name a slot, in all delivery folders of this peer."""
         return [
             entry
@@ -94,7 +99,7 @@ class PointerDeliveries:
             self._kept_for.setdefault(latest, {})[slot] = None
         return latest
 
-    def checked(self, slot: Slot, before: Entry | None) -> None:
+    def checked(self, slot: Slot, before: DeliveredPath | None) -> None:
         """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
         after = self._folder.entry(slot)
         has_changed = after != before
@@ -106,7 +111,7 @@ class PointerDeliveries:
             for target in filter(None, named):
                 pointers._mark_target(target, slot, has_changed)
 
-    def _follow_latest(self, slot: Slot, entry: Entry | None) -> None:
+    def _follow_latest(self, slot: Slot, entry: DeliveredPath | None) -> None:
         """If this changed slot is a `latest` file, mark the slots that it named before and names now.
 
         It has moved from `step-5/` to `step-6/`. So `step-5/` may go if it has expired, and any link in
@@ -120,7 +125,7 @@ class PointerDeliveries:
                 if other.is_link and is_within(other.key.name, path):
                     self._folder.mark(self._folder.slot_of(other.key))
 
-    def _mark_waiting_pointers(self, folder: Folder, slot: Slot, has_changed: bool) -> None:
+    def _mark_waiting_pointers(self, folder: FolderInterface, slot: Slot, has_changed: bool) -> None:
         """Schedule our pointers whose target has arrived in a slot of `folder`.
 
         If another file of the target's kind has arrived instead, an earlier version of the pointer may name

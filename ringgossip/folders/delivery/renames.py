@@ -8,16 +8,16 @@ from collections.abc import Callable, Iterable, Iterator
 from posixpath import basename, splitext
 
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Slot, WhenMissing
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 
 
 class Renames:
     """The old paths of renamed files in one delivery folder."""
 
-    def __init__(self, folder: Folder, all_: Callable[[], Iterable["Renames"]]) -> None:
+    def __init__(self, folder: FolderInterface, all_: Callable[[], Iterable["Renames"]]) -> None:
         """`all_` returns those of all folders of this peer: another rule may deliver the new name."""
         self._all = all_
         self._folder = folder
@@ -42,7 +42,7 @@ class Renames:
             for old in renames._old_names.pop(rename_key, ()):
                 renames._folder.mark(old)
 
-    def decide(self, slot: Slot, entry: Entry) -> WhenMissing:
+    def decide(self, slot: Slot, entry: DeliveredPath) -> WhenMissing:
         """Decide whether to remove the old path of a file that its author has renamed.
 
         Return `REMOVE` if the file is delivered under its new name. Otherwise return `RENAMED`, which keeps
@@ -59,7 +59,7 @@ class Renames:
         self._old_names.setdefault(entry.key.origin if KINDS[slot.kind].has_games else root, {})[slot] = None
         return WhenMissing.RENAMED
 
-    def _is_in_other_folder(self, old: Entry, root: str) -> bool:
+    def _is_in_other_folder(self, old: DeliveredPath, root: str) -> bool:
         """Return whether another folder may have these renamed games, with `dedupe` in both rules.
 
         `top.jsonl` has become `done/top.jsonl`, which another rule delivers. Programs search both folders.
@@ -76,7 +76,7 @@ class Renames:
         rule = self._folder.rule_for(key)
         return rule is not None and rule.dedupes_games
 
-    def _successors(self, old: Entry, root: str) -> Iterator[Entry]:
+    def _successors(self, old: DeliveredPath, root: str) -> Iterator[DeliveredPath]:
         """Yield the deliveries in this folder that may be `old` under its new name."""
         entries = self._folder.entries
         yield from (other for other in entries.with_root(root) if self._query.is_current_name(other.key))
@@ -85,7 +85,7 @@ class Renames:
         if KINDS[old.key.kind].has_games:
             yield from (other for other in list(entries.values()) if self._may_continue(old, other))
 
-    def _may_continue(self, old: Entry, other: Entry) -> bool:
+    def _may_continue(self, old: DeliveredPath, other: DeliveredPath) -> bool:
         """Return whether `other` may be `old` renamed: a current file of its author, and no older."""
         is_sibling = (other.key.kind, other.key.origin) == (old.key.kind, old.key.origin)
         return is_sibling and other.saved_ns >= old.saved_ns and self._query.is_current_name(other.key)

@@ -17,7 +17,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.peer.queries import Queries
 
 _MARK: Final = ".earlier-"
@@ -122,7 +122,7 @@ def _is_left_to_us(query: Queries, held: Record, newest: Record) -> bool:
     )
 
 
-def outlives_replica(query: Queries, entry: Entry, wall: float) -> bool:
+def outlives_replica(query: Queries, entry: DeliveredPath, wall: float) -> bool:
     """Return whether a second path stays without its version, as a copy does after an eviction by `keep:`."""
     newest = query.record(entry.key)
     if newest is None:
@@ -135,14 +135,14 @@ def outlives_replica(query: Queries, entry: Entry, wall: float) -> bool:
     return not 0 < ends_at <= wall
 
 
-def is_last_copy(query: Queries, entry: Entry, wall: float) -> bool:
+def is_last_copy(query: Queries, entry: DeliveredPath, wall: float) -> bool:
     """Return whether a second path is a copy of listed games that no node is known to hold."""
     if entry.is_link or not entry.contents or not outlives_replica(query, entry, wall):
         return False
     return not query.is_content_held(entry.key, bytes.fromhex(entry.root))
 
 
-def was_delivered(record: Record, entry: Entry | None) -> bool:
+def was_delivered(record: Record, entry: DeliveredPath | None) -> bool:
     """Return whether a path has this version, or had yet to be updated to it."""
     if entry is None or entry.key != record.key or not entry.contents:
         return False

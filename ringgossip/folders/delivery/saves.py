@@ -30,7 +30,7 @@ from ringgossip.content.saves import is_committed, writing_order
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
-from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.folders.delivery.steps import FolderSteps
 from ringgossip.folders.delivery.versions import FolderVersions
 from ringgossip.protocol.catalog.choice import Slot
@@ -64,7 +64,7 @@ class Decision(NamedTuple):
     is_torn: bool = False  # No download will complete the newest save.
 
 
-class _Waiting(NamedTuple):
+class _WaitingSlot(NamedTuple):
     """A slot whose newest version waits for other files, or has gone ahead of them."""
 
     newest: Record  # of the versions on this node
@@ -73,7 +73,7 @@ class _Waiting(NamedTuple):
     first_sequence: int  # of the first version of this author that has waited here
 
 
-class _Search(NamedTuple):
+class _VersionSearch(NamedTuple):
     """How often other nodes were asked for a slot's earlier versions, and when to ask again."""
 
     tries: int = 0
@@ -83,16 +83,16 @@ class _Search(NamedTuple):
 class SaveDeliveries:
     """Chooses the versions of the files of saves in one delivery folder."""
 
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: FolderInterface) -> None:
         self._folder = folder
         self._query = folder.query
         self._steps = FolderSteps(folder)
         self._by_step: dict[str, dict[Slot, None]] = {}  # `step-5/` -> the slots that wait for it to be whole
         self._by_author: dict[tuple[str, str], FolderVersions] = {}  # a cache, by (kind, author)
         self._batches: dict[Slot, tuple[Slot, ...]] = {}  # a cache: slot -> all slots of its batch
-        self._waiting: dict[Slot, _Waiting] = {}
+        self._waiting: dict[Slot, _WaitingSlot] = {}
         self._dependants: dict[Slot, dict[Slot, None]] = {}  # slot -> the slots that wait for it
-        self._searches: dict[Slot, _Search] = {}
+        self._searches: dict[Slot, _VersionSearch] = {}
         self._sought: dict[Slot, Record] = {}  # slot being searched for -> a waiting version of its torn save
 
     def changed(self) -> None:
@@ -155,7 +155,7 @@ class SaveDeliveries:
         if decision.record == newest and not decision.note:
             self.forget(slot)
             return decision
-        self._waiting[slot] = _Waiting(newest, decision, since, self._first_waiting(slot, newest))
+        self._waiting[slot] = _WaitingSlot(newest, decision, since, self._first_waiting(slot, newest))
         versions = self._versions(newest, now)
         for partner in filter(None, map(versions.slot, [*versions.partners(newest), *_shards_of(newest)])):
             self._dependants.setdefault(partner, {})[slot] = None
@@ -414,7 +414,7 @@ class SaveDeliveries:
             if decision.is_torn and newest.sequence > _first_sequence(newest)
             if decision.record == newest or not self._versions(newest, now).is_delivered(slot)
         }
-        self._searches = {slot: self._searches.get(slot, _Search()) for slot in stranded}
+        self._searches = {slot: self._searches.get(slot, _VersionSearch()) for slot in stranded}
         self._sought = {}
         for slot, newest in stranded.items():
             versions = self._versions(newest, now)
@@ -422,7 +422,7 @@ class SaveDeliveries:
             self._sought |= dict.fromkeys(files, newest)
             tries, due = self._searches[slot]
             if now >= due:
-                self._searches[slot] = _Search(tries + 1, now + _SEARCH.delay(tries))
+                self._searches[slot] = _VersionSearch(tries + 1, now + _SEARCH.delay(tries))
                 yield from files
 
     def is_sought(self, slot: Slot) -> bool:

@@ -15,7 +15,7 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.filters import fits
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.peer.queries import Queries
 
 ListingOf = Callable[[Record], Listing | None]  # returns the files of a folder that this node stores
@@ -24,7 +24,9 @@ ListingOf = Callable[[Record], Listing | None]  # returns the files of a folder 
 class ScoredFolders:
     """Matches the rules of one delivery folder. `entry` returns what was delivered at a path (`Slot`)."""
 
-    def __init__(self, query: Queries, listing_of: ListingOf, entry: Callable[[Slot], Entry | None]) -> None:
+    def __init__(
+        self, query: Queries, listing_of: ListingOf, entry: Callable[[Slot], DeliveredPath | None]
+    ) -> None:
         self._query = query
         self._listing_of = listing_of
         self._entry = entry

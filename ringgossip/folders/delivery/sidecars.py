@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to
-from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 
 _BUNDLE_SECONDS = 30.0  # how long a new version waits for sidecars that are being downloaded or searched for
 _SIDECAR_SECONDS = 3.0  # how long it waits if we only know that another version has sidecars
@@ -34,7 +34,7 @@ def _is_of_later_version(bundle: Record, record: Record) -> bool:
 class SidecarDeliveries:
     """Chooses the sidecars of the versions in one delivery folder."""
 
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: FolderInterface) -> None:
         self._folder = folder
         self._query = folder.query
         # Slot -> its chosen version, if the catalog has only the sidecars of a later version.
@@ -46,7 +46,7 @@ class SidecarDeliveries:
         return LastCheck(self._behind_bundle.pop(slot, None), self._waiting_since.pop(slot, now))
 
     def choose(
-        self, slot: Slot, record: Record, entry: Entry | None, last: LastCheck, now: float
+        self, slot: Slot, record: Record, entry: DeliveredPath | None, last: LastCheck, now: float
     ) -> tuple[Record | None, float]:
         """Return the bundle to deliver with a version, and until when to wait if it is missing."""
         # The latest bundle in the catalog, and the one on this node that was saved with `record`.
@@ -85,7 +85,7 @@ class SidecarDeliveries:
             else None
         )
 
-    def mark_checksums(self, slot: Slot, before: Entry | None) -> None:
+    def mark_checksums(self, slot: Slot, before: DeliveredPath | None) -> None:
         """Mark the slot of `model.pt.sha256` after a check of `model.pt`.
 
         A checksum file can be both a sidecar and an artifact with a slot of its own.

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.content.record import Record
 from ringgossip.content.steps import Step
-from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.folder import FolderInterface
 
 
 class Obstacle(NamedTuple):
@@ -27,7 +27,7 @@ class FolderSteps:
     It caches its answers, so make a new one when the catalog or this node's stored files have changed.
     """
 
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: FolderInterface) -> None:
         self._folder = folder
         self._query = folder.query
         self._obstacles: dict[tuple[Step, bool], Obstacle | None] = {}

@@ -24,7 +24,7 @@ from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Partners, WholeSaves, is_committed, partners_of
 from ringgossip.content.shards import index_of, partners_by_index
-from ringgossip.folders.delivery.folder import Folder
+from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.folders.delivery.steps import FolderSteps, Obstacle
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -36,7 +36,9 @@ class FolderVersions:
     It caches its answers, so make a new one when the catalog or this node's stored files have changed.
     """
 
-    def __init__(self, folder: Folder, steps: FolderSteps, kind: str, origin: str, now: float) -> None:
+    def __init__(
+        self, folder: FolderInterface, steps: FolderSteps, kind: str, origin: str, now: float
+    ) -> None:
         self._steps = steps
         self._folder = folder
         self._query = folder.query

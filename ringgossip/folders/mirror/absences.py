@@ -21,7 +21,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record, publication_of
 from ringgossip.folders.endings import is_abandoned, is_protected
-from ringgossip.folders.mirror.replacing import Verdict
+from ringgossip.folders.mirror.replacing import Replacement
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -226,7 +226,7 @@ class Absences:
         delivered = (record for record in self._all_deleted() if record.origin != self._core.name)
         return [record for record in delivered if self._is_abandoned(record, now)]
 
-    def deleted_at(self, verdict: Verdict) -> float:
+    def deleted_at(self, verdict: Replacement) -> float:
         """Return when the last file of a verdict was deleted."""
         return max(self.deleted[record.name].at for record in verdict.records)
 

@@ -32,7 +32,7 @@ class Difference(NamedTuple):
     gone: dict[str, ChangeHistory]
 
 
-class Changes:
+class FileChanges:
     """What successive scans show of each file of one mirror."""
 
     def __init__(self, settling: Settling) -> None:

@@ -19,7 +19,7 @@ from itertools import filterfalse
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.order import pattern_of
-from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.learning import Learner
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.mirror.unsent import Unsent
@@ -30,7 +30,7 @@ from ringgossip.folders.sharing.settling import Settling
 class Holds:
     """Finds the files of one mirror that were saved with a truncated one."""
 
-    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, learner: Learner) -> None:
+    def __init__(self, settling: Settling, changes: FileChanges, unsent: Unsent, learner: Learner) -> None:
         self._settling = settling
         self._changes = changes
         self._unsent = unsent

@@ -6,8 +6,9 @@ both to resume. Such a checkpoint folder is a *joint step*, and each machine's f
 - If each machine publishes `step-5/` as one artifact, readers get only one share. `must_merge` detects that.
 - If A deletes its share, other nodes keep their copies until both shares of `step-6/` have a copy.
 
-A `Verdict` has deleted files, the later files that take their place (*successors*), and a `ReplacementState`.
-From the lowest and best, the successors have a copy elsewhere, are unsent, were deleted too, or do not exist.
+A `Replacement` has deleted files, the later files that take their place (*successors*), and a
+`ReplacementState`. From the lowest and best, the successors have a copy elsewhere, are unsent, were deleted
+too, or do not exist.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterable
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.record import Record
 from ringgossip.content.steps import SAME_STEP, Step, Steps
-from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
+from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 
 
 def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
@@ -38,7 +39,7 @@ def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
     return lacks_parts(later.attrs.file_names, of=earlier.attrs.file_names)
 
 
-def step_of_deleted(verdict: Verdict, steps: Steps, is_our_file: Callable[[Record], bool]) -> Step | None:
+def step_of_deleted(verdict: Replacement, steps: Steps, is_our_file: Callable[[Record], bool]) -> Step | None:
     """Return the step that deleted files were in, if their expiry depends on other machines; else None.
 
     It depends on them if the step is joint, or lacks files that the previous step had: another machine's
@@ -54,13 +55,13 @@ def step_of_deleted(verdict: Verdict, steps: Steps, is_our_file: Callable[[Recor
 
 
 def with_other_machines(
-    verdict: Verdict,
+    verdict: Replacement,
     step: Step,
     steps: Steps,
     *,
     is_in_folder: Callable[[Record], bool],
     state_of: Callable[[Iterable[Record]], ReplacementState],
-) -> Verdict:
+) -> Replacement:
     """Judge deleted files of a step by the later steps of all machines, instead of by our own files.
 
     Otherwise A would expire its share of `step-5/` once its share of `step-6/` has a copy. If B then failed
@@ -84,4 +85,4 @@ def with_other_machines(
     share = [file for file in full[0].saved if file.origin == verdict.records[0].origin] or full[0].saved
     # The best standing counts: one later step that is fully copied is enough.
     state = min(state_of(other.saved) for other in full)
-    return Verdict(verdict.records, state, sorted(share, key=lambda file: -file.size))
+    return Replacement(verdict.records, state, sorted(share, key=lambda file: -file.size))

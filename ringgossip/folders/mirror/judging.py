@@ -7,8 +7,8 @@ expire everywhere. After `rm -r`, or a save that was killed halfway, the other n
 its numbers and ids masked. If no names match, later files with nearly as many bytes can be the successors.
 
 A *save* is the set of files that a program writes together, such as a model and its optimizer state. Files
-that were saved together and deleted together get one `Verdict`. Its `ReplacementState` is, from the lowest
-and best:
+that were saved together and deleted together get one `Replacement`. Its `ReplacementState` is, from the
+lowest and best:
 
 - `REPLACED`: another node or the bucket has successors;
 - `SUCCESSOR_UNSENT`: successors exist, but only here;
@@ -32,7 +32,7 @@ from ringgossip.content.steps import Step
 from ringgossip.folders.mirror.absences import GRACE, Absences
 from ringgossip.folders.mirror.additions import Additions
 from ringgossip.folders.mirror.joint_steps import step_of_deleted, with_other_machines
-from ringgossip.folders.mirror.replacing import File, LaterSaves, ReplacementState, Verdict
+from ringgossip.folders.mirror.replacing import File, LaterSaves, Replacement, ReplacementState
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.kinds import KINDS
@@ -65,7 +65,7 @@ class DeletionPolicy:
 
     # --- whether deleted files are replaced -------------------------------------------------------
 
-    def decide(self, settling: Settling, deleted: list[Record], now: float) -> list[Verdict]:
+    def decide(self, settling: Settling, deleted: list[Record], now: float) -> list[Replacement]:
         """Return a verdict for each group of files that were saved together and deleted together.
 
         Also marks the deletions that took several saves at once, for `is_outside_a_save`.
@@ -74,7 +74,7 @@ class DeletionPolicy:
         self._mark_several_saves(verdicts)
         return verdicts
 
-    def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Verdict]:
+    def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Replacement]:
         """Group the deleted records, and yield a verdict for each group.
 
         Successors are sought by pattern first. If the folder has none, the save that deleted the group may
@@ -115,12 +115,12 @@ class DeletionPolicy:
                 deletion.replaced_by = later.by_bytes(gone, candidates, save.lacking)
             yield self._by_bytes(verdict, deletion.replaced_by) if deletion.replaced_by else verdict
 
-    def _by_bytes(self, verdict: Verdict, successors: list[Record]) -> Verdict:
+    def _by_bytes(self, verdict: Replacement, successors: list[Record]) -> Replacement:
         """Return the verdict for files whose `successors` were found by size and not by pattern."""
         current = (self._query.record(record.key) or record for record in successors)
         is_copied = all(record.attrs.expired or self.is_copied(record) for record in current)
         state = ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT
-        return Verdict(verdict.records, state, successors, is_by_pattern=False)
+        return Replacement(verdict.records, state, successors, is_by_pattern=False)
 
     def _file(self, record: Record) -> File:
         """Return the facts about a record that `LaterSaves` needs, noting when it was added if it is new."""
@@ -134,7 +134,7 @@ class DeletionPolicy:
             excluded_bytes=self._absences.excluded_bytes.get(record.name, 0),
         )
 
-    def _mark_several_saves(self, verdicts: list[Verdict]) -> None:
+    def _mark_several_saves(self, verdicts: list[Replacement]) -> None:
         """Mark the checkpoints that were deleted together with their successor, and that successor.
 
         A user deletes `step-5` and `step-6` with `rm -r`, and starts a new run within a minute. That would
@@ -147,7 +147,7 @@ class DeletionPolicy:
                 if later.save is deletion.save:
                     deletion.is_of_several_saves = later.is_of_several_saves = True
 
-    def before_interrupted_saves(self, settling: Settling, verdicts: list[Verdict]) -> list[Record]:
+    def before_interrupted_saves(self, settling: Settling, verdicts: list[Replacement]) -> list[Record]:
         """Return the deleted checkpoints that are followed only by incomplete or truncated ones.
 
         A trainer deletes step 5 to make room, and is killed while it writes step 6. Step 5 has no successor,
@@ -172,11 +172,13 @@ class DeletionPolicy:
         """Return whether another node or the bucket has a version."""
         return self._query.is_safe(record, Purpose.ROTATION)
 
-    def joint_step(self, settling: Settling, verdict: Verdict) -> Step | None:
+    def joint_step(self, settling: Settling, verdict: Replacement) -> Step | None:
         """Return the folder, such as `step-5/`, that these files shared with other machines; else None."""
         return step_of_deleted(verdict, self._query.steps, partial(self._is_our_file, settling))
 
-    def with_other_machines(self, settling: Settling, verdict: Verdict, step: Step, now: float) -> Verdict:
+    def with_other_machines(
+        self, settling: Settling, verdict: Replacement, step: Step, now: float
+    ) -> Replacement:
         """Return a new verdict on our files in `step`, by the later steps of all machines of the job.
 
         A later step replaces them only once every machine's files in it have a copy. If a machine is gone
@@ -201,7 +203,7 @@ class DeletionPolicy:
 
     # --- whether they may end ---------------------------------------------------------------------
 
-    def may_end(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+    def may_end(self, settling: Settling, verdict: Replacement, now: float) -> bool:
         """Return whether the names of a verdict can expire now.
 
         Nothing expires while the save that deleted them is still writing their successors. Otherwise:
@@ -227,7 +229,7 @@ class DeletionPolicy:
         is_downloading = any(self._query.is_pulled(record.root) for record in verdict.records)
         return not is_downloading and any(map(self._has_reached_nobody, verdict.records))
 
-    def _is_writing_successors(self, settling: Settling, verdict: Verdict, now: float) -> bool:
+    def _is_writing_successors(self, settling: Settling, verdict: Replacement, now: float) -> bool:
         """Return whether the save that deleted these files still has unpublished files of their patterns."""
         save = self._absences.deleted[verdict.records[0].name].save
         if save is None or save is not self._current_save or save.is_endless:
@@ -236,7 +238,7 @@ class DeletionPolicy:
         unsent = (name for name in alike if self._record_on_disk(settling, name) is None)
         return now < save.changed_at + LONGEST_WAIT and any(unsent)
 
-    def _is_rotation(self, verdict: Verdict) -> bool:
+    def _is_rotation(self, verdict: Replacement) -> bool:
         """Return whether these files were deleted as part of a complete save, and so not by `rm -r`.
 
         That save must have been sent with all its usual files, at most `GRACE` seconds before the deletion,
@@ -252,7 +254,7 @@ class DeletionPolicy:
         holders = set(self._query.holders_of_this_or_later(record)) - {self._core.me}
         return self._absences.deleted[record.name].was_held and not (holders or self.is_copied(record))
 
-    def may_be_a_mistake(self, settling: Settling, verdict: Verdict) -> bool:
+    def may_be_a_mistake(self, settling: Settling, verdict: Replacement) -> bool:
         """Return whether to ignore this deletion of another author's files.
 
         Our trainer deletes a checkpoint that trainer A wrote. If a node other than the author ends a name,
@@ -264,7 +266,7 @@ class DeletionPolicy:
             return False
         return verdict.state is not ReplacementState.REPLACED or self.is_outside_a_save(settling, verdict)
 
-    def is_outside_a_save(self, settling: Settling, verdict: Verdict) -> bool:
+    def is_outside_a_save(self, settling: Settling, verdict: Replacement) -> bool:
         """Return whether these files were deleted without a complete save that we observed.
 
         That is so if the peer was down, or the save was killed. A deletion with no writes around it still
@@ -282,7 +284,7 @@ class DeletionPolicy:
         found = (settling.seen[new.name].first_found for new in largest if new.name in settling.seen)
         return all(abs(found_at - deletion.at) > LONGEST_WAIT for found_at in found)
 
-    def _was_killed(self, settling: Settling, save: Save, verdict: Verdict) -> bool:
+    def _was_killed(self, settling: Settling, save: Save, verdict: Replacement) -> bool:
         """Return whether the program was killed in `save` while it wrote the successors of deleted files.
 
         That is so if the save left a truncated file with one of their patterns, and published no such file.
@@ -342,7 +344,7 @@ def _may_replace_by_bytes(settling: Settling, save: Save, deleted: list[Record])
     return [name for name in names if settling.seen[name].first_found >= save.began_at]
 
 
-def _like_deleted(names: Iterable[str], verdict: Verdict) -> list[str]:
+def _like_deleted(names: Iterable[str], verdict: Replacement) -> list[str]:
     """Return the names that have the pattern of one of the deleted files."""
     patterns = {pattern_of(record.name) for record in verdict.records}
     return [name for name in names if pattern_of(name) in patterns]

@@ -11,7 +11,7 @@ so it reconstructs them from the *catalog*, the cluster's records of published f
 from collections.abc import Callable, Iterable
 
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.mirror.usual import ExpectedFiles
@@ -24,7 +24,7 @@ class Learner:
     def __init__(
         self,
         settling: Settling,
-        changes: Changes,
+        changes: FileChanges,
         unsent: Unsent,
         listed: Callable[[], Iterable[Record]],
         node: str,
@@ -62,7 +62,7 @@ class Learner:
         """Learn the unknown patterns from what is published: by an earlier run, or by another trainer.
 
         Each author's files are grouped into saves by the gaps between their times. Logs and files that are
-        rewritten all the time are left out. This also notes in `Changes` which patterns are not logs.
+        rewritten all the time are left out. This also notes in `FileChanges` which patterns are not logs.
         """
         # Files found at startup become examples once they are published. While any still waits for that,
         # `catch_up` has to read the catalog again.

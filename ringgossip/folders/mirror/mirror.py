@@ -17,7 +17,7 @@ In the second row, the trainer saves faster than we can send. If a file of the d
 other node, and none is downloading that save, they should fetch its successor instead. A file that was only
 renamed ends once it is safe under its new name.
 
-Files that were saved together and deleted together get one `Verdict`, whose `state` is their row in this
+Files that were saved together and deleted together get one `Replacement`, whose `state` is their row in this
 table. Each name still gets its own withdrawal: expiring everything up to `step-5.pt` would also end an older
 checkpoint that the trainer keeps as its best.
 
@@ -39,7 +39,7 @@ from ringgossip.folders.mirror.absences import Absences
 from ringgossip.folders.mirror.judging import DeletionPolicy
 from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, REASONS, MirrorReport
 from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_save
-from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
+from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.protocol.peer import PeerCore
@@ -187,7 +187,7 @@ class Mirror:
         self.needed_by_job.update(ended)
         self.stranded += ended
 
-    def _keep_our_part(self, verdict: Verdict, now: float) -> None:
+    def _keep_our_part(self, verdict: Replacement, now: float) -> None:
         """Keep our copy of our part of a deleted checkpoint that several machines have saved together.
 
         We and machine B each save half of `step-5/`, and our trainer deletes our half. B's copy of it is not
@@ -220,7 +220,7 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
 
 
-def _end(record: Record, verdict: Verdict, *, is_rotation: bool) -> VersionAttributes:
+def _end(record: Record, verdict: Replacement, *, is_rotation: bool) -> VersionAttributes:
     """Return the terms of the withdrawal that ends a deleted name.
 
     Other nodes keep the last rotated checkpoint for a rollback, until the next rotation displaces it. Any

@@ -16,7 +16,7 @@ from ringgossip._base.text import command_for, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.absences import Absences
-from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
+from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.folders import PARTLY_DELETED
 from ringgossip.folders.sharing.settling import Settling
@@ -52,7 +52,7 @@ class MirrorReport:
         self._held = {}
         self._partly_deleted = [name for name, why in settling.skipped(0).items() if why == PARTLY_DELETED]
 
-    def hold(self, verdict: Verdict, reason: str, now: float) -> None:
+    def hold(self, verdict: Replacement, reason: str, now: float) -> None:
         """Note why the deleted files of a verdict stay in the cluster. A short wait is not reported."""
         is_usual = reason == REASONS[ReplacementState.SUCCESSOR_UNSENT]
         if now >= self._absences.deleted_at(verdict) + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):

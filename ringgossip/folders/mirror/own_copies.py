@@ -2,7 +2,7 @@
 
 A trainer deletes `step-5.pt` to make room. We still have *our copy*, usually an open descriptor, so the space
 is not freed. We release the copy once it is *idle*: a *successor* such as `step-6.pt` exists, and no node or
-bucket is receiving `step-5.pt`, or a delta against it. A `Verdict` has such deleted files and their
+bucket is receiving `step-5.pt`, or a delta against it. A `Replacement` has such deleted files and their
 successors.
 
 If the disk has no room for the next checkpoint, we release all these copies at once. Even that is too late
@@ -18,7 +18,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.absences import GRACE, Absences
 from ringgossip.folders.mirror.judging import DeletionPolicy
-from ringgossip.folders.mirror.replacing import ReplacementState, Verdict
+from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.save import by_quiet_moments
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.protocol.peer.queries import Queries
@@ -47,7 +47,7 @@ class OwnCopies:
         """Stop following the ended versions that we no longer hold."""
         self.ending = dict.fromkeys(filter(self._query.holds, self.ending))
 
-    def note_use(self, verdict: Verdict, now: float) -> None:
+    def note_use(self, verdict: Replacement, now: float) -> None:
         """Restart the idle time of the copies that have a use.
 
         A copy has a use while it is being downloaded, while nothing replaces it, or while its successor is
@@ -61,7 +61,7 @@ class OwnCopies:
             if is_last_whole or is_delta_base or self._query.is_pulled(record.root):
                 self._absences.deleted[record.name].used_at = now
 
-    def is_idle(self, verdict: Verdict, now: float) -> bool:
+    def is_idle(self, verdict: Replacement, now: float) -> bool:
         """Return whether our copies of these files have had no use for a while."""
         return all(now >= self._absences.deleted[record.name].used_at + GRACE for record in verdict.records)
 

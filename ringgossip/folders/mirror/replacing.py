@@ -47,7 +47,7 @@ class File(NamedTuple):
     excluded_bytes: int = 0  # of the files in a folder that `exclude:` leaves out of its successors
 
 
-class Verdict(NamedTuple):
+class Replacement(NamedTuple):
     """The standing of deleted files that expire together."""
 
     records: list[Record]
@@ -116,7 +116,7 @@ class LaterSaves:
         self._present = _Index((file for file in self._files if not file.is_deleted), adds_up=adds_up)
         self._copied = _Index((file for file in self._files if file.is_copied), adds_up=adds_up)
 
-    def by_pattern(self, gone: list[File]) -> Verdict:
+    def by_pattern(self, gone: list[File]) -> Replacement:
         """Judge deleted files by the names of later ones.
 
         They are `REPLACED` if successors are in the folder, and successors have a copy elsewhere. These need
@@ -125,13 +125,13 @@ class LaterSaves:
         records = [file.record for file in gone]
         nearest = _largest_first(self._all.successors(gone))
         if not self._present.successors(gone):
-            return Verdict(
+            return Replacement(
                 records,
                 ReplacementState.SUCCESSOR_DELETED if nearest else ReplacementState.NO_SUCCESSOR,
                 nearest,
             )
         is_copied = self._copied.successors(gone)
-        return Verdict(
+        return Replacement(
             records, ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT, nearest
         )
 

@@ -12,7 +12,7 @@ that is neither published nor refused.
 import math
 from collections.abc import Mapping
 
-from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.learning import Learner
 from ringgossip.folders.mirror.save import (
     LONGEST_WAIT,
@@ -27,7 +27,7 @@ from ringgossip.folders.sharing.settling import Settling
 class EarlierSaves:
     """The saves of one mirror from before the start."""
 
-    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, learner: Learner) -> None:
+    def __init__(self, settling: Settling, changes: FileChanges, unsent: Unsent, learner: Learner) -> None:
         self._settling = settling
         self._settle = settling.share.settle_seconds
         self._changes = changes

@@ -1,7 +1,7 @@
 """A *save*: the changes that a program makes in a mirrored folder between two pauses, or *quiet moments*.
 
 A trainer writes `step-5/model.pt` and `step-5/optimizer.pt`. Readers need both, so they are published in one
-`Batch`, and their records name each other (`content/saves.py`).
+`SaveBatch`, and their records name each other (`content/saves.py`).
 
 To see whether a save is complete, the mirror compares it with the *usual* files, which recent saves had in
 common. For that, a `Shape` counts files by *pattern*: their path with its numbers and ids masked.
@@ -54,7 +54,7 @@ class Save:
         self.boundaries.forget(folders)
 
 
-class Batch(NamedTuple):
+class SaveBatch(NamedTuple):
     """Files that are published together."""
 
     names: list[str]  # the oldest first
@@ -62,11 +62,11 @@ class Batch(NamedTuple):
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
 
 
-def within_limit(batch: Batch, now: float) -> list[Batch]:
+def within_limit(batch: SaveBatch, now: float) -> list[SaveBatch]:
     """Return a batch as it is or, if it is too large, one for each file."""
     if len(batch.names) + len(batch.earlier) <= MAX_SAVE_FILES:
         return [batch]
-    return [Batch([name], left_at=now) for name in batch.names]
+    return [SaveBatch([name], left_at=now) for name in batch.names]
 
 
 def by_quiet_moments(times: Mapping[str, int], settle: float) -> list[list[str]]:

@@ -29,11 +29,11 @@ from itertools import filterfalse
 
 from ringgossip.content.order import folders_above
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.holds import Holds
 from ringgossip.folders.mirror.learning import Learner
 from ringgossip.folders.mirror.restarts import EarlierSaves
-from ringgossip.folders.mirror.save import LONGEST_WAIT, Batch, Save
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch
 from ringgossip.folders.mirror.schedule import Schedule
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.mirror.usual import Shape, total
@@ -48,7 +48,7 @@ class Saves:
     ) -> None:
         self._settling = settling
         self._settle = settling.share.settle_seconds
-        self._changes = changes = Changes(settling)
+        self._changes = changes = FileChanges(settling)
         self._unsent = unsent = Unsent(settling)
         self._learner = learner = Learner(settling, changes, unsent, listed, node)
         self._expected = learner.expected
@@ -76,7 +76,7 @@ class Saves:
         """The number of files in the last save if it was too large for one batch; else 0."""
         return self._schedule.oversized
 
-    def scanned(self, ready: list[str], now: float) -> list[Batch]:
+    def scanned(self, ready: list[str], now: float) -> list[SaveBatch]:
         """Process one scan, and return the batches to publish now.
 
         `ready` are the files that `Settling` considers finished, each on its own. One that is part of a save

@@ -33,11 +33,11 @@ from typing import Final
 
 from ringgossip._base.text import names_text
 from ringgossip.content.saves import MAX_SAVE_FILES
-from ringgossip.folders.mirror.changes import Changes
+from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.save import (
     LONGEST_WAIT,
-    Batch,
     Save,
+    SaveBatch,
     within_limit,
 )
 from ringgossip.folders.mirror.unsent import Unsent
@@ -53,7 +53,9 @@ _MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
 class Schedule:
     """Chooses the batches that one mirror publishes."""
 
-    def __init__(self, settling: Settling, changes: Changes, unsent: Unsent, expected: ExpectedFiles) -> None:
+    def __init__(
+        self, settling: Settling, changes: FileChanges, unsent: Unsent, expected: ExpectedFiles
+    ) -> None:
         self._settling = settling
         self._settle = settling.share.settle_seconds
         self._changes = changes
@@ -64,7 +66,7 @@ class Schedule:
         self.oversized = 0  # the number of files in the last save, if too many for one batch; else 0
         self.waiting: dict[str, str] = {}  # name -> reason, for `status`
 
-    def take(self, ready: list[str], now: float) -> list[Batch]:
+    def take(self, ready: list[str], now: float) -> list[SaveBatch]:
         """Return the batches to publish now, and note them as sent.
 
         In order, these are the saves from before startup, the current save, the *restless* files (which are
@@ -96,12 +98,12 @@ class Schedule:
             self.oversized = count if count > MAX_SAVE_FILES else 0
         # A save with too many files becomes one batch for each file.
         parts = (part for batch in batches for part in within_limit(batch, now))
-        return [*parts, *(Batch([name]) for name in alone)]
+        return [*parts, *(SaveBatch([name]) for name in alone)]
 
     def _may_try(self, names: Iterable[str], now: float) -> bool:
         return all(self._settling.may_try(name, now) for name in names)
 
-    def _from_before_start(self, ready: list[str], now: float) -> Iterable[Batch]:
+    def _from_before_start(self, ready: list[str], now: float) -> Iterable[SaveBatch]:
         """Yield the saves from before the start, and the files whose publication is tried again.
 
         Such a save waits until all its due files are `ready`. A file that was written since the start and
@@ -128,9 +130,9 @@ class Schedule:
             if all(name in finished or self._unsent.was_refused(name) for name in coming):
                 # The files of this save that were published before the restart. The new records name them.
                 earlier = list(filter(self._unsent.was_sent, save.sent))
-                yield Batch(names, earlier if len(names) + len(earlier) <= MAX_SAVE_FILES else ())
+                yield SaveBatch(names, earlier if len(names) + len(earlier) <= MAX_SAVE_FILES else ())
 
-    def _take_current(self, now: float) -> Iterable[Batch]:
+    def _take_current(self, now: float) -> Iterable[SaveBatch]:
         """Yield the current save as one batch if it can be sent; otherwise note the reason in `waiting`.
 
         The batch includes what earlier saves have left unsent. Of an overdue save, it has only the finished
@@ -166,7 +168,7 @@ class Schedule:
             [] if is_overdue else [name for name in save.sent.keys() - due if self._unsent.was_sent(name)]
         )
         self._note_sent(save, due, now, is_overdue=is_overdue)
-        yield Batch(settling.in_order(due, self._changes.states), sorted(earlier))
+        yield SaveBatch(settling.in_order(due, self._changes.states), sorted(earlier))
 
     def _note_sent(self, save: Save, names: list[str], now: float, *, is_overdue: bool) -> None:
         """Record that these files of a save are sent, and what it lacks, for `status` and for later saves."""
@@ -290,7 +292,7 @@ class Schedule:
             else Shape()
         )
 
-    def _take_restless(self, names: list[str], now: float) -> Iterable[Batch]:
+    def _take_restless(self, names: list[str], now: float) -> Iterable[SaveBatch]:
         """Yield one batch of the files that are rewritten all the time, such as heartbeats, if it is due.
 
         They are sent at a moment when none is being written: once per settle time, and for a drain.
@@ -305,4 +307,4 @@ class Schedule:
         )
         if names and is_due and (is_closed or quiet >= self._settle) and self._may_try(names, now):
             self._restless_sent_at = now
-            yield Batch(self._settling.in_order(names, self._changes.states))
+            yield SaveBatch(self._settling.in_order(names, self._changes.states))

@@ -35,7 +35,7 @@ def total(shapes: Iterable[Shape]) -> Shape:
 
 
 def last_part(files: Mapping[str, Shape], expected: Shape) -> set[str]:
-    """Divide `files`, in their order, into saves of the `expected` shape; return the last if it is incomplete.
+    """Divide `files`, in their order, into saves of the `expected` shape; return the last if incomplete.
 
     Of `model-2`, `optimizer-2` and `model-3`, that is `model-3`. If the last save is complete, the result is
     empty. Files without a usual pattern are ignored.

@@ -44,7 +44,7 @@ _PROGRESS: Final = 1000  # more new records than the players of a cluster publis
 _STAGGER: Final = 30.0
 
 
-class Copy(NamedTuple):
+class DetectedCopy(NamedTuple):
     """What is remembered of a copy."""
 
     state: bytes  # the file's packed signature when it had this content; empty if that proves nothing
@@ -54,15 +54,17 @@ class Copy(NamedTuple):
     sequence: int
 
     @classmethod
-    def of(cls, state: bytes, original: Record) -> "Copy":
+    def of(cls, state: bytes, original: Record) -> "DetectedCopy":
         return cls(state, original.root, original.key, original.sequence)
 
 
-class Copies:
+class CopyDetector:
     """Judges the files of one `share:` entry."""
 
     def __init__(self, kind: str, core: PeerCore, now: float) -> None:
-        self.remembered: dict[str, Copy] = {}  # also those that are gone: their disk may only be unmounted
+        self.remembered: dict[
+            str, DetectedCopy
+        ] = {}  # also those that are gone: their disk may only be unmounted
         self.lost: dict[str, float] = {}  # the copies whose version is lost, and since when
         self._kind = kind
         self._node = core.name
@@ -94,7 +96,7 @@ class Copies:
         key = ArtifactKey(self._kind, self._node, name)
         return self._query.record(key) is not None and self._query.is_current_name(key)
 
-    def known(self, name: str) -> Copy | None:
+    def known(self, name: str) -> DetectedCopy | None:
         """Return what is remembered of a file, unless the user has published it since."""
         copy = self.remembered.get(name)
         return None if copy is None or self.is_ours(name) else copy
@@ -201,7 +203,7 @@ class Copies:
         return surviving if surviving is not None and _has_games(surviving, version) else None
 
 
-class NamedCopies(Copies):
+class NamedCopies(CopyDetector):
     """Judges the files of an entry for models or npz. The differences from games are:
 
     - Only a file that the first scan has found can be a copy, and only of a version with its name.

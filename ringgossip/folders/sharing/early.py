@@ -43,7 +43,7 @@ _SHARD: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECA
 _COMPANIONS: Final = (*CHECKSUMS, ".json")
 
 
-class Form(Enum):
+class Completeness(Enum):
     """What the content of a closed file shows."""
 
     SEALED = auto()  # a whole torch archive or safetensors file
@@ -56,13 +56,13 @@ class Change(NamedTuple):
 
     signature: Signature
     since: float
-    form: Form | None  # None if it was not read, or may have a writer
+    form: Completeness | None  # None if it was not read, or may have a writer
     is_marked: bool  # It needs no settle time anyway.
     preexisting: bool
 
     @property
     def is_whole(self) -> bool:
-        return self.form in (Form.SEALED, Form.EXTENSIBLE)
+        return self.form in (Completeness.SEALED, Completeness.EXTENSIBLE)
 
 
 @dataclass(slots=True)
@@ -161,7 +161,7 @@ class EarlyFinish:
         """
         followed_at: dict[str, float] = {}  # by folder: the last change of a file that has to settle
         for name, change in changes.items():
-            if not change.is_marked and (change.form is Form.UNVERIFIED or not is_candidate(name)):
+            if not change.is_marked and (change.form is Completeness.UNVERIFIED or not is_candidate(name)):
                 folder = _folder_of(name)
                 followed_at[folder] = max(change.since, followed_at.get(folder, change.since))
         for name, trial in list(self._trials.items()):
@@ -184,6 +184,6 @@ def _was_premature(whole: Change, current: Signature | None, followed_at: float 
     """
     if current is None:
         return True  # The name was temporary, or rotation is so fast that deleted files would pile up.
-    if whole.form is Form.EXTENSIBLE and current.has_grown_from(whole.signature):
+    if whole.form is Completeness.EXTENSIBLE and current.has_grown_from(whole.signature):
         return True
     return followed_at is not None and followed_at > whole.since

@@ -29,7 +29,7 @@ PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of
 NOT_ONE_CHECKPOINT: Final = "it is not one whole checkpoint"  # Its files travel singly from the next scan on.
 
 
-class Folder(NamedTuple):
+class ScannedFolder(NamedTuple):
     """What a scan found in a folder."""
 
     signature: Signature  # the sizes, times and inodes of all its files, combined
@@ -60,7 +60,7 @@ def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool])
     return is_selected and (last_file(path) is not None or has_signs())
 
 
-def is_misjudged(name: str, folder: Folder, settling: Settling) -> bool:
+def is_misjudged(name: str, folder: ScannedFolder, settling: Settling) -> bool:
     """Return whether a folder that a mirror took for a checkpoint can only be published file by file."""
     if folder.spans_machines:
         return True
@@ -96,8 +96,12 @@ class Completion:
         # had its last file:
         self._first: dict[str, tuple[int, ...]] = {}  # in any scan since startup
         self._first_before_start: dict[str, tuple[int, ...]] = {}  # in the versions published before startup
-        self._previous: dict[str, Folder] = {}  # the state in which each folder was last scanned or queued
-        self._published: dict[str, Folder] = {}  # the state that was last published, refused or delivered
+        self._previous: dict[
+            str, ScannedFolder
+        ] = {}  # the state in which each folder was last scanned or queued
+        self._published: dict[
+            str, ScannedFolder
+        ] = {}  # the state that was last published, refused or delivered
 
     def restore(self, published: Iterable[str]) -> None:
         """At startup, learn from our `published` folders which series have a last file.
@@ -112,7 +116,7 @@ class Completion:
             if last and parts and not lacks_parts(parts, of=parts_of({last: True})):
                 self._first_before_start.setdefault(_series(record.name), numbers(record.name))
 
-    def scanned(self, found: Mapping[str, Folder], seen: Mapping[str, Seen]) -> dict[str, str]:
+    def scanned(self, found: Mapping[str, ScannedFolder], seen: Mapping[str, Seen]) -> dict[str, str]:
         """Process one scan; return name -> reason for the folders that must not be published as they are."""
         for name in self._previous.keys() - found.keys():
             del self._previous[name]
@@ -134,7 +138,7 @@ class Completion:
         changed = (name for name in found if name not in seen or seen[name].done != found[name].signature)
         return {name: why for name in changed if (why := self._why_unfinished(found[name], seen.get(name)))}
 
-    def _why_unfinished(self, folder: Folder, seen: Seen | None) -> str:
+    def _why_unfinished(self, folder: ScannedFolder, seen: Seen | None) -> str:
         """Return why a folder is unfinished; "" if nothing shows that."""
         share = self._share
         # `complete:` is the user's setting for the file that finishes a folder.
@@ -151,7 +155,7 @@ class Completion:
             return f"it is partly saved again; if it is whole, touch its {metadata}"
         return self._why_by_last_file(folder, last, seen) if last else ""
 
-    def _outdated_metadata(self, folder: Folder) -> str:
+    def _outdated_metadata(self, folder: ScannedFolder) -> str:
         """Return the path of a `.metadata` whose shards were rewritten since publication; "" if none.
 
         A save of a PyTorch distributed checkpoint that is killed while it overwrites a folder leaves new
@@ -168,7 +172,7 @@ class Completion:
                     return metadata
         return ""
 
-    def _why_by_last_file(self, folder: Folder, last: str, seen: Seen | None) -> str:
+    def _why_by_last_file(self, folder: ScannedFolder, last: str, seen: Seen | None) -> str:
         """Return why a folder is unfinished, judging by its last file; "" if that shows nothing.
 
         Another program may use the same folder names without ever writing that file. So `checkpoint-200/`
@@ -191,7 +195,7 @@ class Completion:
             return f"it is partly saved again; if it is whole, touch its {last}"
         return ""
 
-    def _is_remnant(self, folder: Folder, last: str | None) -> bool:
+    def _is_remnant(self, folder: ScannedFolder, last: str | None) -> bool:
         """Return whether a folder's checkpoint has expired or was withdrawn, and only other files remain.
 
         For example, the trainer has deleted its files in `checkpoint-100/`, but an evaluator's results stay.
@@ -200,7 +204,7 @@ class Completion:
             last not in folder.files and _series(folder.name) in self._first and self._has_ended(folder.name)
         )
 
-    def _is_partly_saved_again(self, folder: Folder, last: str) -> bool:
+    def _is_partly_saved_again(self, folder: ScannedFolder, last: str) -> bool:
         """Return whether files of a published folder were overwritten, but its last file was not.
 
         A run that resumes from an earlier step saves over a folder in which the old last file still exists.
@@ -216,7 +220,7 @@ class Completion:
             files[path].mtime > completed_at and files[path].size <= before[path].size for path in saved
         )
 
-    def _has_only_lost_files(self, folder: Folder) -> bool:
+    def _has_only_lost_files(self, folder: ScannedFolder) -> bool:
         """Return whether a published folder has lost files and has no newer one, as during `rm -r`."""
         if before := self._published.get(folder.name):
             return set(folder.files) < set(before.files) and folder.modified <= before.modified

@@ -34,7 +34,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import Position, pattern_of, position_at
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Scalar
-from ringgossip.folders.sharing.early import Change, EarlyFinish, Form
+from ringgossip.folders.sharing.early import Change, Completeness, EarlyFinish
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.folders.sharing.renames import Renames
@@ -158,7 +158,9 @@ class ScanFindings:
     being_written: Collection[str] = ()  # the unpublished files that have a writer
     touched: Collection[str] = ()  # the published files whose new mtime is from a `touch`, not from a write
     written: Collection[str] = ()  # those that an event has just shown to be written
-    forms: Mapping[str, Form] = {}  # for `early.py`: the formats of closed files that may not need to settle
+    forms: Mapping[
+        str, Completeness
+    ] = {}  # for `early.py`: the formats of closed files that may not need to settle
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
     may_be_logs: Collection[str] = ()  # They have no checkpoint's format.

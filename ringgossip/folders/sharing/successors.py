@@ -29,7 +29,7 @@ from ringgossip.protocol.catalog.drafts import has_earlier_epoch
 NEW_SECONDS: Final = 10.0  # A new file may appear this long before or after the other goes.
 
 
-class Verdict(Enum):
+class Comparison(Enum):
     """What a comparison shows about the file under the new name."""
 
     OTHER_FILE = auto()
@@ -47,14 +47,14 @@ class Ending(Enum):
     WARN = auto()
 
 
-def ending(verdict: Verdict, *, is_same_file: bool) -> Ending:
+def ending(verdict: Comparison, *, is_same_file: bool) -> Ending:
     """Apply the table above to one candidate. A withdrawal must also pass `has_earlier_files`."""
     match verdict:
-        case Verdict.HAS_ALL_GAMES:
+        case Comparison.HAS_ALL_GAMES:
             return Ending.WITHDRAW if is_same_file else Ending.STOP_DELIVERING
-        case Verdict.CLEANED_UP if is_same_file:
+        case Comparison.CLEANED_UP if is_same_file:
             return Ending.STOP_DELIVERING
-        case Verdict.UNKNOWN:
+        case Comparison.UNKNOWN:
             return Ending.WARN
         case _:
             return Ending.NONE

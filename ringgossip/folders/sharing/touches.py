@@ -27,7 +27,7 @@ class _Events:
     has_gaps: bool = False
 
 
-class Changes(NamedTuple):
+class ChangedNames(NamedTuple):
     """Names of files, and of whole folders such as `step-5/`."""
 
     touched: set[str]  # All that has changed in them was a touch.
@@ -60,7 +60,7 @@ class Touches:
         else:
             self.on_events_lost()
 
-    def on_scan(self, new_mtimes: Mapping[str, Mapping[str, bool]]) -> Changes:
+    def on_scan(self, new_mtimes: Mapping[str, Mapping[str, bool]]) -> ChangedNames:
         """Classify what a scan has found, once the events until its end are noted.
 
         `new_mtimes` has each changed name's files with a new mtime, and whether their times suggest a touch.
@@ -76,7 +76,7 @@ class Touches:
             return path not in written and (path in with_new_attributes or looks_touched)
 
         touched = {name for name, files in new_mtimes.items() if all(map(is_touch, files, files.values()))}
-        return Changes(touched, {name for path in written for name in _names_with(path)})
+        return ChangedNames(touched, {name for path in written for name in _names_with(path)})
 
 
 def _names_with(path: str) -> Iterator[str]:

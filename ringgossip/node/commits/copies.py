@@ -39,7 +39,7 @@ PREFIX_BYTES: Final = 4  # random, for each commit. A copy is named `{prefix in 
 _ATTEMPTS: Final = 3  # to copy a file that is rewritten all the time, such as a heartbeat
 
 
-class Copies:
+class CommitCopies:
     """The files of one `share:` entry. Methods raise `OSError`."""
 
     def __init__(self, share: ShareFolder, store: Store) -> None:

@@ -30,7 +30,7 @@ from ringgossip.content.record import Record
 from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.errors import ArtifactRefused, OperationFailed, TimedOut
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState, overlaps
-from ringgossip.node.commits.listing import Listing, list_scope
+from ringgossip.node.commits.listing import ScanResult, list_scope
 from ringgossip.node.commits.report import Report
 from ringgossip.node.commits.sending import POLL, Sender
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -229,7 +229,7 @@ class CommittedFolder:
                 await trio.sleep(POLL)
         return await call(partial(copies.make, copied, prefix, first=len(files)))
 
-    def _require_possible(self, listing: Listing, commit: Commit) -> None:
+    def _require_possible(self, listing: ScanResult, commit: Commit) -> None:
         """Raise `ArtifactRefused` for an unreadable file, too many changes, or a name we may not publish."""
         if listing.unreadable:
             name, why = next(iter(listing.unreadable.items()))
@@ -289,7 +289,7 @@ class CommittedFolder:
 
     # --- scans ------------------------------------------------------------------------------------
 
-    async def _scan(self, scope: str) -> tuple[Listing, Commit]:
+    async def _scan(self, scope: str) -> tuple[ScanResult, Commit]:
         """Scan a scope, and return its listing and the commit that its changes would make now.
 
         The commit leaves out the files that `deliver:` has put there. It also leaves out *leftovers*: files

@@ -24,7 +24,7 @@ from ringgossip.node.sharing.skipped import LINKED_FOLDER
 from ringgossip.storage.files.folders import combine_signatures, list_folder
 
 
-class Listing(NamedTuple):
+class ScanResult(NamedTuple):
     """The result of one scan."""
 
     top: Path  # the mirror, with symlinks resolved
@@ -49,7 +49,7 @@ def list_scope(
     whole: Container[str],
     is_sent_as_link: Callable[[str], bool],
     is_delivered: Callable[[Path], bool],
-) -> Listing:
+) -> ScanResult:
     """Scan a scope. Raises `OSError` if the mirror cannot be read.
 
     `whole` has the subfolders that are already published as one version; they keep that form. For a symlink
@@ -81,7 +81,7 @@ def list_scope(
         left_out=left_out,
     )
     files = {name: FileState(found, max(0, found.mtime)) for name, found in scan if overlaps(scope, name)}
-    listing = Listing(share.folder.resolve(), files, skipped={}, unreadable={})
+    listing = ScanResult(share.folder.resolve(), files, skipped={}, unreadable={})
     # `selected_among` drops the folders and links with nothing to share in them, such as `lost+found`.
     for name in selected_among(share, (name for name in skipped if overlaps(scope, f"{name}/"))):
         # A bad link or an invalid name (the check returns why) only warns. Anything else fails the commit.
@@ -104,7 +104,7 @@ def list_scope(
     return listing
 
 
-def _add_link(share: ShareFolder, listing: Listing, link: str) -> None:
+def _add_link(share: ShareFolder, listing: ScanResult, link: str) -> None:
     """Add a symlink to `listing`, if it leads to a subfolder of the mirror that is not excluded."""
     signature = Signature.of((listing.top / link).lstat())
     if target := scope_of(share, listing.top / link):

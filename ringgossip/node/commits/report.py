@@ -22,7 +22,7 @@ from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits
 from ringgossip.folders.endings import is_abandoned, is_protected
-from ringgossip.node.commits.listing import Listing
+from ringgossip.node.commits.listing import ScanResult
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.problems import Problem, problem
@@ -52,7 +52,7 @@ class Report:
         self._lacking: list[Record] = []
         self._has_had_folder = False
 
-    def absent(self, listing: Listing, now: float) -> list[Record]:
+    def absent(self, listing: ScanResult, now: float) -> list[Record]:
         """Return the listed records whose files belong in this folder, but are not in `listing`.
 
         A file belongs here if the `share:` entry selects its name, and it was published from a mirror (a
@@ -75,7 +75,7 @@ class Report:
                 absent.append(record)
         return absent
 
-    def scanned(self, listing: Listing, changes: Commit, lacking: list[Record]) -> None:
+    def scanned(self, listing: ScanResult, changes: Commit, lacking: list[Record]) -> None:
         """Store the result of a scan. `lacking` are those results of `absent` that no shared folder has."""
         self.changes, self._lacking = changes, lacking
         self._skipped = [*listing.skipped, *listing.unreadable]

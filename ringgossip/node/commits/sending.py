@@ -28,7 +28,7 @@ from ringgossip.errors import OperationFailed, RinggossipError, StoreError
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState
 from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.commits.copies import PREFIX_BYTES, Copies
+from ringgossip.node.commits.copies import PREFIX_BYTES, CommitCopies
 from ringgossip.node.cut_models import Expectation
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
@@ -47,7 +47,7 @@ class Sender:
     def __init__(
         self, *, share: ShareFolder, commits: Commits, engine: Engine, publisher: Publisher, workers: Workers
     ) -> None:
-        self.copies = Copies(share, engine.store)
+        self.copies = CommitCopies(share, engine.store)
         self.failures: dict[str, str] = {}  # by scope: why its last commit is not signed
         self._share = share
         self._commits = commits

@@ -23,7 +23,7 @@ from ringgossip.folders.delivery.planner import Planner
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.folder import DeliveryFolder
 
 _KILL_SECONDS: Final = 2.0  # from SIGTERM to SIGKILL
@@ -132,9 +132,11 @@ class Announcer:
         _, until = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
         listed = self._planner.query.versions_by_author(slot) if is_awaited else []
         if listed and slot.path not in self._planner.users:
-            self._coming[slot] = Entry.of(listed[0]).saved_ns, until
+            self._coming[slot] = DeliveredPath.of(listed[0]).saved_ns, until
 
-    def _candidates(self, files: DeliveryFolder, rule: DeliverRule, changed: str) -> list[tuple[str, Entry]]:
+    def _candidates(
+        self, files: DeliveryFolder, rule: DeliverRule, changed: str
+    ) -> list[tuple[str, DeliveredPath]]:
         """Return the deliveries that may be the rule's newest match, besides the `changed` one."""
         entries = files.ledger.entries
         known = self.newest.get(rule, "")
@@ -147,7 +149,7 @@ class Announcer:
             if path == Slot.of(entry.key, rule.by_node).path  # No command runs for a second path.
         ]
 
-    def _expects_older(self, rule: DeliverRule, entry: Entry) -> bool:
+    def _expects_older(self, rule: DeliverRule, entry: DeliveredPath) -> bool:
         """Return whether a match that may be older than `entry` is on its way here for the first time."""
         now = trio.current_time()
         older = (
@@ -164,7 +166,7 @@ class Announcer:
         is_due = entry is None or (entry.run_due and slot.path not in self.announced)
         return is_due and slot.path not in self._problems
 
-    def _queue(self, files: DeliveryFolder, rule: DeliverRule, path: str, entry: Entry) -> None:
+    def _queue(self, files: DeliveryFolder, rule: DeliverRule, path: str, entry: DeliveredPath) -> None:
         deadline = trio.current_time() + _LAST_SECONDS
         turn = self.announced[path] = object()
 
@@ -185,7 +187,7 @@ class Announcer:
         self._commands.add(Run(current, files.folder / path, entry.key, entry.sequence, ended, age, is_early))
 
 
-def _age(path: str, entry: Entry) -> _Age:
+def _age(path: str, entry: DeliveredPath) -> _Age:
     """Markers come first: a server that loads each path must end up with a model."""
     return not entry.is_marker, position_at(entry.saved_ns, path)
 

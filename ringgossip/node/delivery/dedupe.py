@@ -25,7 +25,7 @@ from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Order, Unsettled
 
@@ -197,7 +197,7 @@ class Dedupe:
                 del self._polled[slot]
         return lost
 
-    def checked(self, slot: Slot, before: Entry | None) -> None:
+    def checked(self, slot: Slot, before: DeliveredPath | None) -> None:
         """Schedule the slots for which this one's delivery may no longer stand in."""
         if before is None or not before.contents or not before.root:
             return
@@ -207,6 +207,6 @@ class Dedupe:
         if after is None or after.contents != before.contents or (is_renamed and not was_renamed):
             self._local.check_again(bytes.fromhex(before.root))
 
-    def _is_renamed(self, entry: Entry) -> bool:
+    def _is_renamed(self, entry: DeliveredPath) -> bool:
         newest = self._query.record(entry.key)
         return newest is not None and newest.attrs.renamed

@@ -42,7 +42,7 @@ from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Slot, WhenMissing
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.core import Emit
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
@@ -66,7 +66,7 @@ _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried l
 MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
 
 
-class _Pending(NamedTuple):
+class _Retry(NamedTuple):
     """A slot that is tried again."""
 
     due: float
@@ -85,8 +85,8 @@ class _Turn:
     """One attempt to bring a slot up to date."""
 
     slot: Slot
-    pending: _Pending | None  # what earlier attempts left
-    before: Entry | None
+    pending: _Retry | None  # what earlier attempts left
+    before: DeliveredPath | None
     waiters: list[_Waiter]
     rule: DeliverRule | None
     record: Record | None = None  # the version to deliver
@@ -153,7 +153,7 @@ class Destination:
         self._announcer = Announcer(self.planner, commands, self._thread, self.problems)
         self._files: DeliveryFolder | None = None
         self._open_by = trio.current_time() + _OPEN_SECONDS
-        self._pending: dict[Slot, _Pending] = {}
+        self._pending: dict[Slot, _Retry] = {}
         self._rounds = Rounds(lambda: list(self.planner.entries), self._is_small, _SMALL_PER_SWEEP)
         self._warned: set[str] = set()  # paths delivered while the bucket was unread
         self._waiters: dict[Slot, list[_Waiter]] = {}
@@ -190,7 +190,7 @@ class Destination:
             path = path.rpartition("/")[0]
         return None
 
-    def entry_at(self, real: Path) -> Entry | None:
+    def entry_at(self, real: Path) -> DeliveredPath | None:
         """Return the entry of exactly this resolved path."""
         return self.planner.entries.get(self._relative(real))
 
@@ -416,7 +416,7 @@ class Destination:
             elif number % 1000 == 999:
                 await trio.lowlevel.checkpoint()
 
-    def _is_misplaced(self, path: str, entry: Entry) -> bool:
+    def _is_misplaced(self, path: str, entry: DeliveredPath) -> bool:
         """Return whether `by_node` has changed, or this link is now excluded, or elsewhere with `dedupe`."""
         if (slot := self.planner.slot_of(entry.key)) is not None:
             return slot.path != path and self.second_paths.slot_of(path, entry) is None
@@ -532,9 +532,9 @@ class Destination:
         if turn.error is None:
             self._report(slot.path, "")
         elif turn.job and isinstance(turn.error, Blocked) and await self._remove_ended(files, slot):
-            self._pending[slot] = _Pending(trio.current_time())
+            self._pending[slot] = _Retry(trio.current_time())
         else:
-            await self._note_failure(slot, turn.pending or _Pending(0.0), turn.error)
+            await self._note_failure(slot, turn.pending or _Retry(0.0), turn.error)
         self._note_link(slot)
         self._note_for_keep(slot, turn.rule)
         is_due = turn.waiters and slot not in self._pending
@@ -590,7 +590,7 @@ class Destination:
                     removed = True
         return removed
 
-    async def _note_failure(self, slot: Slot, before: _Pending, error: Exception) -> None:
+    async def _note_failure(self, slot: Slot, before: _Retry, error: Exception) -> None:
         if isinstance(error, Unsettled):
             self._pending[slot] = before._replace(due=trio.current_time() + _RETRY.first)
         elif isinstance(error, OSError | OperationFailed):
@@ -604,7 +604,7 @@ class Destination:
             if before.failures or not isinstance(error, SourceChanged | ChunkMissing):
                 self._report(slot.path, str(why))
             delay = max(_RETRY.delay(before.failures + 1), len(self._pending) / _RETRIES_PER_SECOND)
-            self._pending[slot] = _Pending(trio.current_time() + delay, before.failures + 1)
+            self._pending[slot] = _Retry(trio.current_time() + delay, before.failures + 1)
         else:  # A bug must not keep the other slots from being delivered.
             self._engine.contain(f"the delivery of {self.folder / slot.path}", error)
             self._report(slot.path, "a bug in ringgossip; the log has the traceback")
@@ -655,7 +655,7 @@ class Destination:
                 if await self._thread.call(partial(files.remove, path)):
                     log.info("%s is removed: it has ended, or its replica is gone", self.folder / path)
             case PutVersion(not_before=due) if now < due:
-                self._pending[slot] = _Pending(due)
+                self._pending[slot] = _Retry(due)
             case PutVersion() as place:
                 if rule.dedupes_games:
                     place = place._replace(record=await self._prefixes.longest(slot, place.record))
@@ -669,17 +669,17 @@ class Destination:
                 elif rule.dedupes_games and turn.job is not None:
                     turn.job = self._dedupe.unless_present(files, slot, place.record, turn.job)
 
-    def _is_restored_original(self, entry: Entry) -> bool:
+    def _is_restored_original(self, entry: DeliveredPath) -> bool:
         """Return whether the file that stood in for our version has turned out to be an earlier one."""
         return not entry.contents and self._engine.core.query.is_overtaken(entry.key)
 
-    def _leads_to_database(self, entry: Entry | None) -> bool:
+    def _leads_to_database(self, entry: DeliveredPath | None) -> bool:
         """Return whether this is the link to a listed database whose file is still there."""
         if entry is None or not entry.is_link or not self._engine.store.is_linked(entry.key):
             return False
         return self._engine.core.query.is_current_name(entry.key)
 
-    def _has_writer(self, entry: Entry | None) -> bool:
+    def _has_writer(self, entry: DeliveredPath | None) -> bool:
         """Return whether this is the link to listed JSON Lines to which a program writes."""
         if entry is None or not entry.is_link or entry.key not in self._engine.store.written_replicas:
             return False

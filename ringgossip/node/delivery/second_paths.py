@@ -43,7 +43,7 @@ from ringgossip.node.delivery.users_games import Search, UsersGames
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order, SourceChanged, Unsettled
 
@@ -85,7 +85,7 @@ class SecondPaths:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    def slot_of(self, path: str, entry: Entry) -> Slot | None:
+    def slot_of(self, path: str, entry: DeliveredPath) -> Slot | None:
         """Return the slot of which this entry's path is a second one; None for any other entry."""
         first = first_path(path) if KINDS[entry.key.kind].has_games else None
         slot = None if first is None else self._planner.slot_of(entry.key)
@@ -143,7 +143,7 @@ class SecondPaths:
                 copy = entry.contents[-1]
                 self._watch(path, self._second_file(path, entry, copy.size, is_jsonl=not copy.header))
 
-    async def checking(self, slot: Slot, rule: DeliverRule, entry: Entry | None) -> None:
+    async def checking(self, slot: Slot, rule: DeliverRule, entry: DeliveredPath | None) -> None:
         """Handle the check of a slot of games. Call this before anything changes at its path."""
         left = (
             left_by_replaced(self._query, entry.key) if entry is not None and rule.makes_second_paths else []
@@ -272,7 +272,7 @@ class SecondPaths:
             return
         await self._remove(path, "its version has ended, or is gone")
 
-    def _changed_version(self, entry: Entry) -> Record | None:
+    def _changed_version(self, entry: DeliveredPath) -> Record | None:
         """Return the version behind a symlink, if a program has written to it and it awaits its repair."""
         store = self._engine.store
         changed = (*store.awaiting_repair(), *store.changed_predecessors()) if entry.is_link else ()
@@ -334,7 +334,7 @@ class SecondPaths:
         if placed is None or placed.root != record.root.hex():
             if self._query.is_unlisted(record.key):
                 return
-            second = self._second_file(path, Entry.of(record), record.size, record.is_jsonl)
+            second = self._second_file(path, DeliveredPath.of(record), record.size, record.is_jsonl)
             if await self._doubles.is_double(second, record):
                 await self._remove(path, "another file has its games")
                 return
@@ -345,13 +345,15 @@ class SecondPaths:
 
     async def _note(self, slot: Slot, path: str, record: Record) -> None:
         """Give a second path an entry without contents."""
-        await self._thread.call(partial(self._files.ledger.put, path, Entry(record.key), durable=True))
+        await self._thread.call(
+            partial(self._files.ledger.put, path, DeliveredPath(record.key), durable=True)
+        )
         self._by_first.setdefault(slot.path, set()).add(path)
 
     async def _withhold(self, slot: Slot, path: str, record: Record, why: str) -> None:
         """Remove the file at a second path, but keep an entry, so that it returns if the user's copy goes."""
         self._forget_file(path)
-        if self._planner.entries.get(path) != Entry(record.key):
+        if self._planner.entries.get(path) != DeliveredPath(record.key):
             await self._remove_file(path, why)
             await self._note(slot, path, record)
 
@@ -370,7 +372,7 @@ class SecondPaths:
         if outcome:
             log.info("%s has the games of a replaced machine", self._files.folder / order.path)
 
-    def _second_file(self, path: str, entry: Entry, size: int, is_jsonl: bool) -> SecondFile:
+    def _second_file(self, path: str, entry: DeliveredPath, size: int, is_jsonl: bool) -> SecondFile:
         rule = self._planner.rule_for(entry.key)
         return SecondFile(
             self._files.folder / path,

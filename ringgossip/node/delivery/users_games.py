@@ -22,7 +22,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.overlaps import UNREADABLE, Games, games_in, games_in_users_file, overlap
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection, selection_of
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 _MAX_LISTING_DUTY: Final = 0.01
@@ -47,7 +47,7 @@ class Search(NamedTuple):
 class UsersGames:
     """The user's files in the delivered and shared folders of games. All state belongs to one thread."""
 
-    def __init__(self, engine: Engine, entries_at: Callable[[Path], Iterable[Entry | None]]) -> None:
+    def __init__(self, engine: Engine, entries_at: Callable[[Path], Iterable[DeliveredPath | None]]) -> None:
         """`entries_at` returns each delivery folder's entry for a resolved path, and is thread-safe."""
         self._engine = engine
         self._entries_at = entries_at

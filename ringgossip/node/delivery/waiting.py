@@ -32,7 +32,7 @@ _LAST_COPY_POLL: Final = 1.0
 _CHANGED: Final = "was changed on this node, and no other node can repair it"
 
 
-class Found(NamedTuple):
+class LocatedVersion(NamedTuple):
     """A version, and where programs find it."""
 
     record: Record
@@ -62,11 +62,11 @@ class WaitForArrival:
         self._folders = folders
         self._request = request
 
-    async def run(self) -> Arrived | Found:
-        """Return the verified copy as `Arrived`, or the changed one as `Found`. Raises `TimedOut`."""
-        outcomes: list[Arrived | Found | Exception] = []
+    async def run(self) -> Arrived | LocatedVersion:
+        """Return `Arrived` if the copy is verified, `LocatedVersion` if it changed. Raises `TimedOut`."""
+        outcomes: list[Arrived | LocatedVersion | Exception] = []
 
-        async def compete(wait: Callable[[], Awaitable[Arrived | Found]]) -> None:
+        async def compete(wait: Callable[[], Awaitable[Arrived | LocatedVersion]]) -> None:
             try:
                 outcomes.append(await wait())
             except Exception as error:  # The nursery would wrap it in a group.
@@ -82,7 +82,7 @@ class WaitForArrival:
             raise outcomes[0]
         return outcomes[0]
 
-    async def _until_verified(self) -> Arrived | Found:
+    async def _until_verified(self) -> Arrived | LocatedVersion:
         try:
             arrived: Arrived = await self._engine.request(self._request)
         except TimedOut as error:
@@ -93,7 +93,7 @@ class WaitForArrival:
             raise
         return arrived
 
-    async def _until_beyond_repair(self) -> Found:
+    async def _until_beyond_repair(self) -> LocatedVersion:
         # After a start, this waits for the first comparison of catalogs.
         await self._engine.request(VersionsRequest(self._request.kind, "*", None))
         while True:
@@ -124,13 +124,13 @@ class WaitForArrival:
         request = self._request
         return record.key == ArtifactKey(request.kind, request.origin or record.origin, request.name)
 
-    def _delivered_last_copy(self) -> Found | None:
+    def _delivered_last_copy(self) -> LocatedVersion | None:
         if self._request.version is not None:
             return None  # It no longer is exactly that version.
         for record in self._changed():
             paths = [folder.folder / _slot_in(folder, record).path for folder in self._folders]
             if paths and all(_leads_to_changed_last_copy(self._engine, path) for path in paths):
-                return Found(record, paths[0], f"{paths[0]} {_CHANGED}")
+                return LocatedVersion(record, paths[0], f"{paths[0]} {_CHANGED}")
         return None
 
 
@@ -140,7 +140,7 @@ def _slot_in(folder: Destination, record: Record) -> Slot:
 
 async def wait_for_one(
     engine: Engine, folder: Destination, record: Record, exactly: bool, deadline: float
-) -> Found:
+) -> LocatedVersion:
     """Wait until a version that is on this node or, unless `exactly`, a later one is in a folder."""
     planner, deadline = folder.planner, max(deadline, trio.current_time() + _MIN_SECONDS)
     slot = _slot_in(folder, record)
@@ -149,9 +149,9 @@ async def wait_for_one(
         async for there in checks:
             if planner.satisfies(slot, record, exactly):
                 if there is not None:
-                    return Found(record, there)
+                    return LocatedVersion(record, there)
                 if planner.stays_away(slot, record):
-                    return Found(record, path, f"a program has already taken {path} from this inbox")
+                    return LocatedVersion(record, path, f"a program has already taken {path} from this inbox")
     why = _obstacle(folder, slot) or "it is still being copied, or another version counts"
     if record.origin == engine.core.name and KINDS[record.kind].has_games:
         why = (
@@ -179,12 +179,12 @@ class WaitForAll:
         self._lost: dict[Path, Record] = {}  # those of the missing paths that no living node holds
         self._folders = folders
         self._kind = kind
-        self._found: list[Found] = []
+        self._found: list[LocatedVersion] = []
         self._missing: dict[Path, str] = {}  # with the reason
         self._broken: dict[Step, str] = {}
         self._is_stale = True  # whether the names have to be listed (again)
 
-    async def run(self, timeout: float) -> list[Found]:
+    async def run(self, timeout: float) -> list[LocatedVersion]:
         """Return what is there, the newest last. Raises `TimedOut`, or `OperationFailed` for what is lost."""
         with trio.move_on_after(max(timeout, _MIN_SECONDS)) as scope:
             await self.catalog_known()
@@ -300,13 +300,13 @@ class WaitForAll:
                     warning = f"no living node holds the newest version of {path}" if is_old else ""
                     if slot in planner.held:
                         warning = warning or f"{path}: {_obstacle(folder, slot)}"
-                    self._found.append(Found(target, there, warning))
+                    self._found.append(LocatedVersion(target, there, warning))
                     break
                 if there is not None and slot in planner.held:  # Its author may have died before the pointer.
-                    self._found.append(Found(target, there, f"{path}: {_obstacle(folder, slot)}"))
+                    self._found.append(LocatedVersion(target, there, f"{path}: {_obstacle(folder, slot)}"))
                     break
                 if _leads_to_changed_last_copy(self._engine, path):
-                    self._found.append(Found(target, path, f"{path} {_CHANGED}"))
+                    self._found.append(LocatedVersion(target, path, f"{path} {_CHANGED}"))
                     break
                 if winner is None:
                     self._lost[path] = best

@@ -25,7 +25,7 @@ from ringgossip.node.collecting import Collector
 from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import Listener, Selects
+from ringgossip.node.event_listeners import EventQueue, Selects
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
@@ -61,7 +61,7 @@ from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
 from ringgossip.protocol.status.views import TransferView, UploadView
 from ringgossip.results import BreakerShape, Health
-from ringgossip.storage.upkeep.usage import Stored
+from ringgossip.storage.upkeep.usage import StoredBytes
 
 _REPORT_INTERVAL = 5.0
 _REPORT_SHARE = 0.002  # of one core; a peer with very many artifacts reports less often
@@ -117,7 +117,7 @@ class Monitor:
         self._counts = ArtifactCounts(engine)
         self._file_names = FileNames(engine)
         self._named_kinds = NamedKinds(engine)
-        self._stored = Survey[Stored]()
+        self._stored = Survey[StoredBytes]()
         self._outcomes = _Outcomes()
         self._fixed: list[Problem] = []  # found at startup
         self._watch = Watch(engine)
@@ -344,7 +344,7 @@ class Monitor:
         log.warning("%s", found.message)
 
     @asynccontextmanager
-    async def listen(self, *, opening: bool = False) -> AsyncIterator[Listener]:
+    async def listen(self, *, opening: bool = False) -> AsyncIterator[EventQueue]:
         """Iterate over future events. A slow listener loses the oldest ones and gets an `EventsMissed`.
 
         With `opening`, also yield the events emitted during startup, if the peer has only just started.
@@ -360,7 +360,7 @@ class Monitor:
     @asynccontextmanager
     async def listen_for_log(
         self, *, opening: bool = True, selects: Selects | None = None
-    ) -> AsyncIterator[Listener]:
+    ) -> AsyncIterator[EventQueue]:
         """Like `listen`, for the peer's own log: the paths in these events do not count as handed out."""
         listener = self._engine.events.add(opening, selects)
         try:

@@ -27,7 +27,7 @@ import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES, hash_bytes
-from ringgossip.folders.mirror.save import Batch
+from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.dedupe import SharedCopies
@@ -48,7 +48,7 @@ _Earlier = Collection[str] | None
 _Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, _Earlier, bool], Awaitable[None]]
 
 
-class Backlog:
+class PublishBacklog:
     """The files of one `share:` entry that wait for publication."""
 
     def __init__(
@@ -68,7 +68,7 @@ class Backlog:
         self._old_tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
         self._old_games = _OldGames(nursery, publish, is_far_ahead)
         self._copies = copies
-        self._held: dict[str, Batch] = {}  # until it is our turn
+        self._held: dict[str, SaveBatch] = {}  # until it is our turn
         if copies is not None:
             nursery.start_soon(copies.take_turn, settling, self._release_held)
 
@@ -76,7 +76,7 @@ class Backlog:
         held, self._held = self._held, {}
         self.add(list(held.values()))
 
-    def _hold_back(self, batches: list[Batch], copies: SharedCopies) -> list[Batch]:
+    def _hold_back(self, batches: list[SaveBatch], copies: SharedCopies) -> list[SaveBatch]:
         """Keep the files that cannot be judged yet, and return the others."""
         for batch in batches:
             [name] = batch.names
@@ -94,7 +94,7 @@ class Backlog:
             if self._held.pop(name, None) or any(queue.remove(name) for queue in queues):
                 seen[name].busy = False
 
-    def add(self, batches: list[Batch]) -> None:
+    def add(self, batches: list[SaveBatch]) -> None:
         """Queue the finished saves of one scan. Each is signed after the one before it in its queue."""
         begun: set[_Queue] = set()
         if self._copies is not None:
@@ -119,7 +119,7 @@ class Backlog:
                 begun.add(queue)
         self._old_games.add(old_games)
 
-    def _old_among(self, batches: list[Batch]) -> dict[str, Signature]:
+    def _old_among(self, batches: list[SaveBatch]) -> dict[str, Signature]:
         """Return the files of games that go in batches, the first to go last."""
         share = self._settling.share
         if not KINDS[share.kind].has_games or share.mirror or share.as_:
@@ -148,7 +148,7 @@ class Backlog:
         return self._old_usual if is_old else self._usual
 
 
-class _Waiting(NamedTuple):
+class _WaitingFile(NamedTuple):
     files: Mapping[str, Signature]
     follows: bool
     earlier: _Earlier
@@ -163,13 +163,13 @@ class _Queue:
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
-        self._waiting: OrderedDict[str, _Waiting] = OrderedDict()  # by the first name
+        self._waiting: OrderedDict[str, _WaitingFile] = OrderedDict()  # by the first name
         self._signed: trio.Event | None = None  # of the batch that began last
 
     def add(
         self, files: Mapping[str, Signature], follows: bool, earlier: _Earlier, *, is_tiny: bool = False
     ) -> None:
-        self._waiting[next(iter(files))] = _Waiting(files, follows, earlier, is_tiny)
+        self._waiting[next(iter(files))] = _WaitingFile(files, follows, earlier, is_tiny)
         if self._free:
             self._free -= 1
             self._nursery.start_soon(self._work)

@@ -21,7 +21,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.events import Event, NodeRetired
 from ringgossip.folders.sharing.advice import publish_command
-from ringgossip.folders.sharing.copies import Copies, Copy, NamedCopies
+from ringgossip.folders.sharing.copies import CopyDetector, DetectedCopy, NamedCopies
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.folders.sharing.turns import Turn
 from ringgossip.kinds import KINDS
@@ -41,7 +41,7 @@ _BATCH: Final = 256  # Yield to other tasks after this many files.
 
 
 class SharedCopies:
-    """Connects `Copies` with the scans, the publisher and the index."""
+    """Connects `CopyDetector` with the scans, the publisher and the index."""
 
     def __init__(self, share: ShareFolder, engine: Engine, local: LocalGames) -> None:
         self.node = engine.core.name
@@ -52,7 +52,7 @@ class SharedCopies:
         self._rows = engine.store.copy_rows
         self._local = local
         self._has_games = KINDS[share.kind].has_games
-        self._copies = (Copies if self._has_games else NamedCopies)(
+        self._copies = (CopyDetector if self._has_games else NamedCopies)(
             share.kind, engine.core, trio.current_time()
         )
         self._started_ns = int(wall_time() * 1e9)
@@ -187,7 +187,7 @@ class SharedCopies:
         if copies.is_ours(name) or name in self._unconfirmed:
             return False
         if original is not None:
-            copy = Copy.of(state, original)
+            copy = DetectedCopy.of(state, original)
         elif before is not None and before.root == prepared.root:
             copy = before._replace(state=state)
         else:

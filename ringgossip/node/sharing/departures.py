@@ -45,7 +45,7 @@ _H = TypeVar("_H", bound=Held)
 
 
 @dataclass(slots=True)
-class _File:
+class _GameFile:
     """A file of games, as of the last scan that found it."""
 
     inode: int
@@ -89,9 +89,9 @@ class Departures:
         self._folder = attempts.share.folder
         self._selection = selection_of(attempts.share)
         self._found: dict[str, Signature] = {}
-        self._files: dict[str, _File] = {}  # the one that changed last is last
-        self._leaving: list[_File] = []
-        self._departures: list[tuple[_Departure, _File]] = []
+        self._files: dict[str, _GameFile] = {}  # the one that changed last is last
+        self._leaving: list[_GameFile] = []
+        self._departures: list[tuple[_Departure, _GameFile]] = []
         self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
 
     def scanned(self, found: dict[str, Signature], examined: Collection[str] | None = None) -> None:
@@ -145,7 +145,7 @@ class Departures:
                 files[name] = Signature.of((self._folder / name).lstat())
         return files
 
-    def _note_stray_wal(self, name: str, file: _File) -> None:
+    def _note_stray_wal(self, name: str, file: _GameFile) -> None:
         if file.main is not None and (wal := self._hold_wal(name, file.inode) or file.wal) is not None:
             self._attempts.stray_wals.renamed(file.main, wal, file.signature)
 
@@ -161,7 +161,7 @@ class Departures:
             if known is not None and inode_at(path) != inode:
                 wal = wal or known.wal  # It has left just now, perhaps while it was open.
             if main is None or main.inode == inode:  # Otherwise the name was reused just now.
-                put_newest(self._files, name, _File(inode, signature, main, wal), _MAX_FILES)
+                put_newest(self._files, name, _GameFile(inode, signature, main, wal), _MAX_FILES)
 
     def _hold_wal(self, name: str, inode: int) -> HeldWal | None:
         """Hold the WAL of a name, unless it may belong to another database than `inode`.
@@ -182,7 +182,7 @@ class Departures:
         deliveries = self._attempts.deliveries
         return deliveries is not None and deliveries.knows(self._attempts.scanner.top / name)
 
-    def _fate(self, name: str, file: _File, changed: list[str]) -> _Fate:
+    def _fate(self, name: str, file: _GameFile, changed: list[str]) -> _Fate:
         if inode_at(f"{self._folder}/{name}") == file.inode:  # Each scan asks this of each file.
             return _Fate.STAYS
         if self._is_delivered(name):
@@ -205,7 +205,7 @@ class Departures:
         is_selected = self._selection.matches(name) and not self._selection.ignores_any(name)
         return is_selected and not check_artifact_name(name)
 
-    def _departure(self, name: str, file: _File) -> _Departure:
+    def _departure(self, name: str, file: _GameFile) -> _Departure:
         departure = _Departure(name, file.state(), file.done, file.inode)
         if file.main is None or not file.main.is_usable:
             return departure._replace(obstacle="this disk or system cannot follow a file", is_followed=False)
@@ -232,7 +232,7 @@ class Departures:
         if self._leaving:
             await self._attempts.workers.call(self._leaving.clear)
 
-    async def _publish(self, departure: _Departure, file: _File) -> _Departure | None:
+    async def _publish(self, departure: _Departure, file: _GameFile) -> _Departure | None:
         """Return the departure with its obstacle, if there is one."""
         is_published = self._is_published(departure)
         if (is_published and departure.is_followed) or self._is_offloaded(departure):

@@ -11,7 +11,7 @@ from ringgossip.content.kinds.models import check_size, looks_like_safetensors
 from ringgossip.content.kinds.stumps import why_truncated
 from ringgossip.content.kinds.zips import read_directory
 from ringgossip.errors import ArtifactRefused
-from ringgossip.folders.sharing.early import Form
+from ringgossip.folders.sharing.early import Completeness
 
 DATABASES: Final = (".db", ".sqlite", ".sqlite3")
 # Of zip, HDF5, NumPy and pickle.
@@ -29,25 +29,29 @@ def has_checkpoint_format(path: Path) -> bool:
     return False
 
 
-def read_form(path: Path, signature: Signature) -> Form:
+def read_form(path: Path, signature: Signature) -> Completeness:
     """Return what this state of a file shows about itself. Blocks."""
     try:
         with open_steady(path) as (file, size):
             if Signature.of(os.fstat(file.fileno())) != signature:
-                return Form.UNVERIFIED
+                return Completeness.UNVERIFIED
             form = _form_of(file, size)
             # A program may preallocate a file, and fill in the tensors later.
             has_holes = os.lseek(file.fileno(), 0, os.SEEK_HOLE) < size
-            return Form.UNVERIFIED if has_holes else form
+            return Completeness.UNVERIFIED if has_holes else form
     except ArtifactRefused:
-        return Form.UNVERIFIED
+        return Completeness.UNVERIFIED
 
 
-def _form_of(file: BinaryIO, size: int) -> Form:
+def _form_of(file: BinaryIO, size: int) -> Completeness:
     if looks_like_safetensors(file.read(9)):
         check_size(file, size)
-        return Form.SEALED
+        return Completeness.SEALED
     members = read_directory(file, size)
     if not members or why_truncated(file, size):
-        return Form.UNVERIFIED
-    return Form.SEALED if any(member.name.endswith("/data.pkl") for member in members) else Form.EXTENSIBLE
+        return Completeness.UNVERIFIED
+    return (
+        Completeness.SEALED
+        if any(member.name.endswith("/data.pkl") for member in members)
+        else Completeness.EXTENSIBLE
+    )

@@ -6,7 +6,7 @@ from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.filters import is_excluded
 from ringgossip.folders.sharing.exclusions import ineffective
-from ringgossip.folders.sharing.folders import Folder
+from ringgossip.folders.sharing.folders import ScannedFolder
 from ringgossip.problems import Problem
 
 
@@ -17,9 +17,9 @@ class IneffectivePatterns:
         self._share = share
         self._found: dict[str, Problem] = {}  # by pattern
         self._logged: set[str] = set()
-        self._last_scanned: list[Folder] = []
+        self._last_scanned: list[ScannedFolder] = []
 
-    def scanned(self, folders: Iterable[Folder]) -> None:
+    def scanned(self, folders: Iterable[ScannedFolder]) -> None:
         """Replace the warnings by those about these whole folders."""
         affected = [folder for folder in folders if folder.excluded]
         if affected == self._last_scanned:
@@ -33,7 +33,7 @@ class IneffectivePatterns:
             log.warning("%s", self._found[pattern].message)
             self._logged.add(pattern)
 
-    def _warning(self, pattern: str, folders: list[Folder]) -> Problem | None:
+    def _warning(self, pattern: str, folders: list[ScannedFolder]) -> Problem | None:
         for folder in folders:
             for path in sorted(folder.excluded):
                 if is_excluded(folder.name + path, (pattern,)):

@@ -34,7 +34,7 @@ class Change(NamedTuple):
     is_gone: bool = False
 
 
-class _File(NamedTuple):
+class _ListedFile(NamedTuple):
     inode: int
     state: int  # a hash of its signature
     is_link: bool
@@ -44,7 +44,7 @@ class _File(NamedTuple):
 class _Folder:
     inode: int
     selections: Sequence[Selection]  # of the entries that do not exclude it
-    children: dict[str, _File | None] = field(default_factory=dict)  # None: a subfolder
+    children: dict[str, _ListedFile | None] = field(default_factory=dict)  # None: a subfolder
     state: int = 0
     # Until the file system's clock has ticked, a new file may leave the folder's times as they are.
     racy_until: float | None = None
@@ -65,7 +65,7 @@ def _join(folder: str, name: str) -> str:
     return f"{folder}/{name}" if folder else name
 
 
-class Listing:
+class FolderTree:
     """The folders, symlinks, selected files and their journals below `top`, which is "". Methods block."""
 
     def __init__(self, top: Path, selections: Sequence[Selection], events: FolderEvents) -> None:
@@ -125,7 +125,7 @@ class Listing:
             if (folder := self._folders.get(path)) is not None:
                 pending += (_join(path, name) for name in folder.children)
 
-    def _file(self, path: str) -> _File | None:
+    def _file(self, path: str) -> _ListedFile | None:
         above, _, name = path.rpartition("/")
         folder = self._folders.get(above)
         return None if folder is None else folder.children.get(name)
@@ -215,13 +215,13 @@ class Listing:
             return (error.errno or 0,)
         return found.st_dev, found.st_ino, found.st_mode
 
-    def _describe(self, path: str, signature: Signature, target: tuple[int, ...]) -> _File:
+    def _describe(self, path: str, signature: Signature, target: tuple[int, ...]) -> _ListedFile:
         """Include the state of a symlink's target only if that can be published, unlike a delivery."""
         content = None
         if path in self.links:
             with suppress(OSError):
                 content = with_journal(Signature.of((self.top / path).stat()), f"{self.top}/{path}")
-        return _File(signature.inode, hash((signature, target, content)), is_link=bool(target))
+        return _ListedFile(signature.inode, hash((signature, target, content)), is_link=bool(target))
 
     def _is_wanted(self, parent: _Folder, path: str, *, whatever_its_name: bool) -> bool:
         """Return whether to list a new child of `parent`, and note it if it only fits no `match:`."""
@@ -333,7 +333,7 @@ class Listing:
                 self.changes[path] = Change(folder.inode, is_gone=True)
                 pending += ((_join(path, name), child) for name, child in folder.children.items())
 
-    def _forget_file(self, path: str, file: _File) -> None:
+    def _forget_file(self, path: str, file: _ListedFile) -> None:
         self.links.discard(path)
         if self._by_inode.get(file.inode) == path:
             del self._by_inode[file.inode]

@@ -28,10 +28,10 @@ from ringgossip.errors import StoreError
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.successors import (
     NEW_SECONDS,
+    Comparison,
     Ending,
     NewFiles,
     Period,
-    Verdict,
     begins_file,
     ending,
     may_be_same_file,
@@ -58,7 +58,7 @@ _T = TypeVar("_T")
 
 
 @dataclass(slots=True)
-class _Search:
+class _RenameSearch:
     """One name that may have lost its file."""
 
     lost: Period | None  # None if that was long ago, so that no file is new
@@ -83,7 +83,7 @@ class RenamedGames:
         self._inodes: dict[ShareFolder, Inodes] = {}  # of the entries that have had their first scan
         self._new = NewFiles()
         self._may_have_returned: dict[Record, int | None] = {}  # new files, each with its inode
-        self._searches: dict[str, _Search] = {}
+        self._searches: dict[str, _RenameSearch] = {}
         self._doubts: dict[Record, str] = {}  # the last version of an old name -> the new name
         self._has_checked_start = False
         self._has_news = False  # since the last round began
@@ -155,7 +155,7 @@ class RenamedGames:
         verified = self._old_names.pending.pop(name, None)
         # The successor may have been rotated too, while the old name waited for another node to hold it.
         known_copies = () if verified is None else (verified.after.name, *self._names_of(verified.inode))
-        self._searches[name] = _Search(Period(start, now), now, known_copies)
+        self._searches[name] = _RenameSearch(Period(start, now), now, known_copies)
         self._note_news()
 
     def _is_followed(self, name: str) -> bool:
@@ -226,7 +226,7 @@ class RenamedGames:
             row = rows.pop(name, None)
             if row is None or row.successor or row.root != record.root:
                 known_copies = [row.successor, *self._names_of(row.inode)] if row and row.successor else []
-                self._searches.setdefault(name, _Search(Period(-math.inf, now), now, known_copies))
+                self._searches.setdefault(name, _RenameSearch(Period(-math.inf, now), now, known_copies))
         if rows:
             self._store(partial(self._rows.forget, self._kind, rows))
 
@@ -236,9 +236,9 @@ class RenamedGames:
         with suppress(StoreError):
             for name in await self._thread.call(partial(self._rows.earlier_names, files)) if files else ():
                 if not self._is_followed(name):
-                    self._searches[name] = _Search(None, trio.current_time())
+                    self._searches[name] = _RenameSearch(None, trio.current_time())
 
-    async def _confirm_losses(self) -> list[tuple[_Search, Loss]]:
+    async def _confirm_losses(self) -> list[tuple[_RenameSearch, Loss]]:
         """Drop the searches of names that have their files; return those of the others that can go on."""
         ready, unconfirmed = [], {}
         for number, (name, search) in enumerate(list(self._searches.items()), 1):
@@ -266,7 +266,7 @@ class RenamedGames:
     def _is_being_published(self, name: str) -> bool:
         return any(name in entry.seen and entry.seen[name].busy for entry in self._entries.values())
 
-    def _give_up(self, searches: list[tuple[_Search, Loss]], published_until: float) -> None:
+    def _give_up(self, searches: list[tuple[_RenameSearch, Loss]], published_until: float) -> None:
         """Take those files as deleted for which all possible successors have been tried."""
         horizon = max(published_until - NEW_SECONDS, trio.current_time() - _MAX_SEARCH_SECONDS)
         deleted = {}
@@ -281,7 +281,7 @@ class RenamedGames:
 
     # --- candidates -------------------------------------------------------------------------------
 
-    async def _try_same_file(self, search: _Search, loss: Loss) -> None:
+    async def _try_same_file(self, search: _RenameSearch, loss: Loss) -> None:
         for name in self._names_of(loss.inode):
             after = self._untried(search, name)
             if after is not None and await self._is_same_file(loss, after):
@@ -298,7 +298,7 @@ class RenamedGames:
         inode_of = partial(self._engine.store.source_inode, after)
         return after.root == before.root or await self._thread.call(inode_of) == loss.inode
 
-    async def _try_copies(self, search: _Search, loss: Loss) -> None:
+    async def _try_copies(self, search: _RenameSearch, loss: Loss) -> None:
         before = loss.record
         names = [name for name in search.known_copies if name != before.name]
         if search.lost and self._new and not loss.is_in_place and not before.attrs.has_offloaded_games:
@@ -317,11 +317,11 @@ class RenamedGames:
                 is_same_file = await self._is_same_file(loss, after)
                 await self._try(search, before, after, is_same_file=is_same_file)
 
-    def _untried(self, search: _Search, name: str) -> Record | None:
+    def _untried(self, search: _RenameSearch, name: str) -> Record | None:
         record = self.current(name)
         return None if record is None or search.ruled_out.get(name) == record.root else record
 
-    async def _try(self, search: _Search, before: Record, after: Record, *, is_same_file: bool) -> None:
+    async def _try(self, search: _RenameSearch, before: Record, after: Record, *, is_same_file: bool) -> None:
         """Compare a candidate, and end the search if it may be the successor."""
         file = self._path_of(after.name)
         if file is None or self._searches.get(before.name) is not search:
@@ -344,9 +344,9 @@ class RenamedGames:
         may_withdraw = outcome is Ending.WITHDRAW and self._path_of(before.name) is None
         self._old_names.add(Rename(before, after, inode, may_withdraw, trio.current_time()))
 
-    async def _verify(self, before: Record, after: Record, file: Path) -> Verdict:
+    async def _verify(self, before: Record, after: Record, file: Path) -> Comparison:
         if before.root == after.root:
-            return Verdict.HAS_ALL_GAMES
+            return Comparison.HAS_ALL_GAMES
         engine = self._engine
         job = partial(compare, before, after, file=file, store=engine.store, stop=engine.copies.stop.is_set)
         return await engine.pools.copiers.call(job)

@@ -6,13 +6,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ringgossip.collecting.containment import Version, missing_game
+from ringgossip.collecting.containment import OtherVersion, missing_game
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import has_fewer_games
 from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
-from ringgossip.folders.sharing.successors import Verdict
+from ringgossip.folders.sharing.successors import Comparison
 from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.contents import begins_with
 from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap, overlap_of_copies
@@ -21,16 +21,18 @@ from ringgossip.storage.store import Store
 _UNREADABLE: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 
 
-def compare(before: Record, after: Record, *, file: Path, store: Store, stop: Callable[[], bool]) -> Verdict:
+def compare(
+    before: Record, after: Record, *, file: Path, store: Store, stop: Callable[[], bool]
+) -> Comparison:
     """Compare the last version of the old name with a version of the new one, at `file`. Blocks."""
     if before.is_jsonl != after.is_jsonl:
-        return Verdict.OTHER_FILE
+        return Comparison.OTHER_FILE
     try:
         if before.is_jsonl:
             return _compare_lines(before, after, file)
         return _compare_databases(before, after, store, stop)
     except _UNREADABLE:
-        return Verdict.OTHER_FILE if has_fewer_games(before, after) else Verdict.UNKNOWN
+        return Comparison.OTHER_FILE if has_fewer_games(before, after) else Comparison.UNKNOWN
 
 
 def fingerprints(record: Record, *, store: Store) -> list[Hashable]:
@@ -55,28 +57,28 @@ def _start(record: Record) -> int:
     return skipped if isinstance(skipped, int) else 0
 
 
-def _compare_lines(before: Record, after: Record, file: Path) -> Verdict:
+def _compare_lines(before: Record, after: Record, file: Path) -> Comparison:
     start = _start(after)
     contents = map(Content.of, (before, after))
     if before.size <= after.size and all(begins_with(file, content, start) for content in contents):
-        return Verdict.HAS_ALL_GAMES
-    return Verdict.OTHER_FILE
+        return Comparison.HAS_ALL_GAMES
+    return Comparison.OTHER_FILE
 
 
-def _compare_databases(before: Record, after: Record, store: Store, stop: Callable[[], bool]) -> Verdict:
+def _compare_databases(before: Record, after: Record, store: Store, stop: Callable[[], bool]) -> Comparison:
     new = _whole_file(store, after, stop)
     if not has_fewer_games(before, after):
         with suppress(*_UNREADABLE):  # The old snapshot may be gone, but its sample stays.
             old = _whole_file(store, before, stop)
-            if missing_game(old, [Version(new, is_newer=True)], stop=stop) is None:
-                return Verdict.HAS_ALL_GAMES
+            if missing_game(old, [OtherVersion(new, is_newer=True)], stop=stop) is None:
+                return Comparison.HAS_ALL_GAMES
     match _sampled_overlap(before, new, store):
         case Overlap.NONE:
-            return Verdict.OTHER_FILE
+            return Comparison.OTHER_FILE
         case Overlap.NEWEST:
-            return Verdict.CLEANED_UP
+            return Comparison.CLEANED_UP
         case Overlap.ALL:
-            return Verdict.UNKNOWN  # Two databases may differ only in what no sample reads.
+            return Comparison.UNKNOWN  # Two databases may differ only in what no sample reads.
 
 
 def _sampled_overlap(before: Record, new: Path, store: Store) -> Overlap:

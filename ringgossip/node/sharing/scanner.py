@@ -13,12 +13,12 @@ from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
-from ringgossip.folders.sharing.early import Form, is_candidate, is_log
+from ringgossip.folders.sharing.early import Completeness, is_candidate, is_log
 from ringgossip.folders.sharing.settling import ScanFindings, Seen
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
-from ringgossip.node.sharing.listing import Listing, parent_of
+from ringgossip.node.sharing.listing import FolderTree, parent_of
 from ringgossip.node.sharing.scanning import Findings, OddGames, scan_folder
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.sidecars import Sidecars
@@ -86,7 +86,7 @@ class Scanner(ScanFindings):
         return found, skipped
 
     def examine(
-        self, listing: Listing, names: Iterable[str], known: Mapping[str, Seen]
+        self, listing: FolderTree, names: Iterable[str], known: Mapping[str, Seen]
     ) -> tuple[dict[str, Signature], dict[str, str]]:
         """Like `scan`, for only these names of a kept listing. The skipped names are still all. Blocks."""
         findings, selection = self._kept, self.selection
@@ -105,7 +105,7 @@ class Scanner(ScanFindings):
         self._note_touches(found, known)
         return found, dict(findings.skipped)
 
-    def _examine(self, listing: Listing, name: str) -> Signature | None:
+    def _examine(self, listing: FolderTree, name: str) -> Signature | None:
         has_journal = any(listing.has_file(name + suffix) for suffix in JOURNALS)
         if listing.has_file(name):
             is_link = listing.is_link(name)
@@ -169,7 +169,7 @@ class Scanner(ScanFindings):
             models = islice((name for name in at_rest if not is_log(basename(name))), _MAX_CANDIDATES)
             self.being_written = {name for name in models if has_writer(self.top / name)}
         candidates = list(islice(filter(is_candidate, at_rest), _MAX_CANDIDATES))
-        forms: dict[str, Form] = {}
+        forms: dict[str, Completeness] = {}
         for name in candidates:
             if has_writer(self.top / name) is False:
                 forms[name] = self.forms.get(name) or read_form(self.top / name, found[name])

@@ -60,7 +60,7 @@ _MAX_SIDECAR_BYTES: Final = MAX_BUNDLE_BYTES - 4096  # of one file's together; t
 
 
 @dataclass(slots=True)
-class _File:
+class _PublishedFile:
     """A published file whose sidecars are polled."""
 
     path: Path
@@ -101,7 +101,7 @@ class Sidecars:
         self._is_delivered = is_delivered
         entry = f"{share.kind} {share.folder} {share.match} {share.as_}"
         self._staging = engine.store.data / BUNDLES / hash_bytes(os.fsencode(entry))[:8].hex()
-        self._files: dict[ArtifactKey, _File] = {}
+        self._files: dict[ArtifactKey, _PublishedFile] = {}
         self._wake = trio.Event()
         self._tree: Tree | None = None
         self._event_at = -math.inf
@@ -131,7 +131,9 @@ class Sidecars:
         """Note that the file `name`, while it has this signature, is the content of `record`."""
         if record.is_folder:
             return
-        self._files[record.key] = _File(self._share.folder / name, signature, record, trio.current_time())
+        self._files[record.key] = _PublishedFile(
+            self._share.folder / name, signature, record, trio.current_time()
+        )
         self._may_have_sidecars |= name.endswith(CHECKSUMS)
         if self._may_have_sidecars:
             self._wake.set()
@@ -199,7 +201,7 @@ class Sidecars:
                     return True
         return False
 
-    def _poll(self, files: list[_File]) -> list[tuple[_File, dict[str, Signature]]]:
+    def _poll(self, files: list[_PublishedFile]) -> list[tuple[_PublishedFile, dict[str, Signature]]]:
         """Return the files with a sidecar that was not sent, each with all its sidecars that may be."""
         ready = []
         for file in files:
@@ -217,7 +219,7 @@ class Sidecars:
                 ready.append((file, found))
         return ready
 
-    def _sidecars_of(self, file: _File) -> dict[str, Signature] | None:
+    def _sidecars_of(self, file: _PublishedFile) -> dict[str, Signature] | None:
         """Return the sidecars that belong to the file's content; None while one is being written."""
         found, problems, settle = {}, {}, self._share.settle_seconds
         for suffix in (*self._share.sidecars, *self._checksums_of(file.record.key)):
@@ -257,7 +259,7 @@ class Sidecars:
         suffixes = CHECKSUMS if self._share.mirrors_models else ()
         return [suffix for suffix in suffixes if key._replace(name=key.name + suffix) in self._files]
 
-    def _fits(self, file: _File, suffix: str, signature: Signature) -> bool:
+    def _fits(self, file: _PublishedFile, suffix: str, signature: Signature) -> bool:
         """Return whether a sidecar whose time is late enough describes the file's content."""
         if signature.ctime > file.signature.ctime:
             return True  # It was written or moved here after the file.
@@ -275,7 +277,7 @@ class Sidecars:
         *then, root = self._bundled(file.record.key).get(suffix, [""])
         return then != list(signature.identity()) or root == file.record.root.hex()
 
-    def _went_with(self, file: _File, suffix: str, signature: Signature) -> bool:
+    def _went_with(self, file: _PublishedFile, suffix: str, signature: Signature) -> bool:
         """Return whether a sidecar was bundled with this content, which the user has since copied back."""
         return self._bundled(file.record.key).get(suffix) == [*signature.identity(), file.record.root.hex()]
 
@@ -288,7 +290,7 @@ class Sidecars:
     def _staged(self, key: ArtifactKey) -> Path:
         return self._staging / f"{key.hash[:16].hex()}.zip"
 
-    def _stage(self, file: _File, found: dict[str, Signature]) -> Path | None:
+    def _stage(self, file: _PublishedFile, found: dict[str, Signature]) -> Path | None:
         """Write a file's bundle and return its path; None if anything changed while it was read."""
         if sum(signature.size for signature in found.values()) > _MAX_SIDECAR_BYTES:
             raise ArtifactRefused(f"the sidecars of one file may have {MAX_BUNDLE_BYTES >> 20} MiB together")
@@ -326,7 +328,7 @@ class Sidecars:
 
     # --- publishing -------------------------------------------------------------------------------
 
-    async def _send(self, ready: list[tuple[_File, dict[str, Signature]]]) -> None:
+    async def _send(self, ready: list[tuple[_PublishedFile, dict[str, Signature]]]) -> None:
         sending, batch = [], []
         for file, found in ready:
             try:
@@ -358,7 +360,7 @@ class Sidecars:
             lifetime=0 if terms.pinned else terms.lifetime,
         )
 
-    def _note(self, file: _File, found: dict[str, Signature], outcome: Outcome) -> None:
+    def _note(self, file: _PublishedFile, found: dict[str, Signature], outcome: Outcome) -> None:
         if isinstance(outcome, OSError | StoreError | TimedOut):
             file.not_before = trio.current_time() + _RETRY_SECONDS
             why = reason(outcome) if isinstance(outcome, OSError) else outcome

@@ -25,7 +25,7 @@ from typing import Final
 from ringgossip._base import clock
 from ringgossip._base.bounded import put_newest
 from ringgossip.node.sharing.folder_events import CHANGES, FolderEvents, Reported, WatchBudget
-from ringgossip.node.sharing.listing import Change, Listing, parent_of, subject_of
+from ringgossip.node.sharing.listing import Change, FolderTree, parent_of, subject_of
 from ringgossip.node.sharing.selection import Selection
 
 IDLE_POLL_INTERVAL: Final = 5.0
@@ -57,7 +57,7 @@ class Tree:
         self.events = FolderEvents(CHANGES, budget)
         self.subscriptions: list[Subscription] = []
         self._selections: list[Selection] = []
-        self.listing = Listing(folder, self._selections, self.events)
+        self.listing = FolderTree(folder, self._selections, self.events)
         self.sweeps_begun = 0
         self.sweeps_done = 0  # the number of the last sweep that was completed
         self.idle_poll_at = -math.inf

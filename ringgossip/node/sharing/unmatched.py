@@ -14,7 +14,7 @@ from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.filters import fits
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.sharing.listing import MAX_UNMATCHED, Listing
+from ringgossip.node.sharing.listing import MAX_UNMATCHED, FolderTree
 from ringgossip.node.sharing.scanning import Findings, scan_folder
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.storage.files.disk import Signature
@@ -35,7 +35,7 @@ class Unshared:
         self,
         shares: list[ShareFolder],
         is_delivered: Callable[[Path], bool],
-        listing: Listing | None,
+        listing: FolderTree | None,
         others: Iterable[ShareFolder] = (),
     ) -> None:
         """The entries of `others` may share the same files, from a folder above or below."""
@@ -96,7 +96,7 @@ class Unshared:
 def by_folder(
     shares: Iterable[ShareFolder],
     is_delivered: Callable[[Path], bool] = lambda _: False,
-    listings: Mapping[Path, Listing] = {},
+    listings: Mapping[Path, FolderTree] = {},
 ) -> list[Unshared]:
     """Group `shares` by folder, and return one `Unshared` per folder."""
     folders: dict[Path, list[ShareFolder]] = {}
@@ -112,7 +112,7 @@ async def warn_of_unshared(
     shares: Iterable[ShareFolder],
     workers: Workers,
     is_delivered: Callable[[Path], bool],
-    listings: Mapping[Path, Listing],
+    listings: Mapping[Path, FolderTree],
 ) -> None:
     """Periodically log a warning about files that fit no `match:`."""
     folders = by_folder(shares, is_delivered, listings)

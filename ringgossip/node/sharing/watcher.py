@@ -24,7 +24,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.events import Event
 from ringgossip.folders.mirror.cut_shards import cut_shards
-from ringgossip.folders.mirror.save import Batch
+from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
@@ -40,7 +40,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
-from ringgossip.node.sharing.backlog import Backlog
+from ringgossip.node.sharing.backlog import PublishBacklog
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.forms import DATABASES
@@ -161,7 +161,7 @@ class SharedFolder:
     async def _run(self, nursery: trio.Nursery) -> None:
         ended, is_first, poll_at = self._ended(), True, -math.inf
         is_far_ahead = (lambda: False) if self._names is None else self._names.records.is_far_ahead
-        backlog = Backlog(self.settling, nursery, self.attempts.publish, is_far_ahead, self._copies)
+        backlog = PublishBacklog(self.settling, nursery, self.attempts.publish, is_far_ahead, self._copies)
         while True:
             started = trio.current_time()
             is_extra = started < poll_at and not self._scan_now.is_set()
@@ -214,7 +214,9 @@ class SharedFolder:
         is_whole = partial(self._names.records.is_published_whole, found=scan.found, is_first_scan=is_first)
         return set(filter(is_whole, self.scanner.folders.split_by_exclude))
 
-    async def _queue_finished(self, scan: Scan, backlog: Backlog, now: float, *, is_extra: bool) -> list[str]:
+    async def _queue_finished(
+        self, scan: Scan, backlog: PublishBacklog, now: float, *, is_extra: bool
+    ) -> list[str]:
         """Hand a scan's finished files to the backlog; return the listed names that the scan lacks."""
         settling, names, found = self.settling, self._names, scan.found
         if names is not None and KINDS[self.share.kind].has_games:
@@ -354,9 +356,9 @@ class SharedFolder:
             return is_candidate(name)
         return name not in self.settling.logs and not name.endswith((*DATABASES, *JOURNAL_SUFFIXES))
 
-    def _batches(self, ready: list[str], now: float) -> list[Batch]:
+    def _batches(self, ready: list[str], now: float) -> list[SaveBatch]:
         if self.saves is None:
-            return [Batch([name]) for name in ready]
+            return [SaveBatch([name]) for name in ready]
         batches = self.saves.scanned(ready, now)
         self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
         return batches

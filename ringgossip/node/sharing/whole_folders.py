@@ -24,7 +24,7 @@ from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.errors import ArtifactRefused
 from ringgossip.filters import is_excluded
 from ringgossip.folders.sharing.exclusions import excluded_among, splits
-from ringgossip.folders.sharing.folders import Folder, is_one_version
+from ringgossip.folders.sharing.folders import ScannedFolder, is_one_version
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
@@ -38,7 +38,7 @@ class FoundFolders:
     """The whole subfolders of one `share:`. A scan offers each folder to `take`, and then calls `finish`."""
 
     def __init__(self, share: ShareFolder, is_delivered: Callable[[Path], bool]) -> None:
-        self.found: dict[str, Folder] = {}  # as of the last scan
+        self.found: dict[str, ScannedFolder] = {}  # as of the last scan
         self.in_pieces: Collection[str] = ()  # Folders with files that are listed singly stay that way.
         self.stay_whole: set[str] = set()  # So do folders that are listed whole, and former symlinks.
         self.links: dict[str, str] = {}  # the symlinks that travel as links, each with its latest target
@@ -83,7 +83,7 @@ class FoundFolders:
         is_kept_whole = name in self.published_whole and name in self.found
         return self.found[name].excluded if is_kept_whole else ()
 
-    def whole_despite_exclude(self) -> list[Folder]:
+    def whole_despite_exclude(self) -> list[ScannedFolder]:
         """Return the folders whose later steps will be whole too. A symlink's copy does not count."""
         others = self.published_whole | self._copied_links
         return [folder for name, folder in self.found.items() if name not in others]
@@ -102,7 +102,7 @@ class FoundFolders:
 
     def finish(self, top: Path, skipped: dict[str, str], left_out: dict[str, str]) -> dict[str, Signature]:
         """Return the signatures of the taken folders, and of the symlinks to them in `left_out`. Blocks."""
-        found, taken, self._taken = dict[str, Folder](), self._taken, {}
+        found, taken, self._taken = dict[str, ScannedFolder](), self._taken, {}
         for name, changed in taken.items():
             try:
                 if why := check_artifact_name(name):
@@ -136,7 +136,7 @@ class FoundFolders:
         self._copied_links = found.keys() - taken.keys()
         return {name: folder.signature for name, folder in found.items()} | links
 
-    def _as_link(self, top: Path, link: str, folder: Folder | None) -> Signature | None:
+    def _as_link(self, top: Path, link: str, folder: ScannedFolder | None) -> Signature | None:
         """Return the signature of a symlink to a step of several machines. A copy would lack shares."""
         with suppress(OSError):
             signature = Signature.of((top / link).lstat())
@@ -150,7 +150,7 @@ class FoundFolders:
                 return signature
         return None
 
-    def _behind_link(self, top: Path, link: str, found: dict[str, Folder]) -> Folder | None:
+    def _behind_link(self, top: Path, link: str, found: dict[str, ScannedFolder]) -> ScannedFolder | None:
         """Return the checkpoint that a symlink names, even one whose own files travel singly."""
         share = self._share
         real = Path(os.path.realpath(top / link))
@@ -170,7 +170,7 @@ class FoundFolders:
     def _has_delivered_shards(self, name: str, top: Path, files: Collection[str]) -> bool:
         return any(path.endswith(".distcp") for path in files) and self._is_in_pieces(name, top)
 
-    def _read(self, name: str, top: Path, changed: int) -> Folder | None:
+    def _read(self, name: str, top: Path, changed: int) -> ScannedFolder | None:
         """Return a folder's state, or None if it contains no file."""
         state = top.stat()
         stats = dict(scan(top))
@@ -200,7 +200,7 @@ class FoundFolders:
         signature = combine_signatures(top, listing, signatures)
         newest = (path for path, file in files.items() if file.mtime == modified)
         is_saving = self._share.mirror and any(_is_saved(top / path) for path in newest)
-        return Folder(
+        return ScannedFolder(
             signature,
             files,
             modified,
@@ -214,7 +214,7 @@ class FoundFolders:
         )
 
     def _new_mtimes(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> dict[str, bool]:
-        """Return `Folder.new_mtimes`. Each file counts, because a save may end with `touch DONE`."""
+        """Return `ScannedFolder.new_mtimes`. Each file counts, because a save may end with `touch DONE`."""
         if name not in self.found:
             return {"": False}  # It is new.
         mtimes = {path: file.mtime for path, file in self.found[name].files.items()}

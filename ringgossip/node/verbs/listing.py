@@ -13,7 +13,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.results import found_to_json, route_text
 from ringgossip.node.verbs.lookup import artifact_key, find_record, local_artifact
 from ringgossip.protocol.status.explaining import Explanation
-from ringgossip.protocol.status.views import Wanted
+from ringgossip.protocol.status.views import SearchQuery
 from ringgossip.results import Artifact
 
 _MAX_ROUTES = 3  # Most routes to other nodes that `explain` describes.
@@ -79,7 +79,7 @@ class ListingVerbs:
         With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
         last artifact of the previous page. `files` leaves out the bundles of sidecars.
         """
-        steps = self._engine.core.query.find(Wanted(kind, text, node, lacking, after, files))
+        steps = self._engine.core.query.find(SearchQuery(kind, text, node, lacking, after, files))
         while True:
             try:
                 next(steps)

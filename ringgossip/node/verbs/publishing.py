@@ -26,7 +26,7 @@ from ringgossip.protocol.core import Published
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.results import Artifact, CommitReceipt, Receipt
 from ringgossip.storage.files.disk import only
-from ringgossip.storage.published.prepared import Progress
+from ringgossip.storage.published.prepared import ProgressCallback
 
 _COPIES_POLL = 0.5  # Seconds between recounts of the copies, to catch changes that emit no event.
 
@@ -53,7 +53,7 @@ class PublishingVerbs:
         replace: bool = False,
         copies: int = 0,
         timeout: float = 60.0,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         keep_versions: int | None = None,
         expires: float | None = None,
     ) -> Receipt:
@@ -96,7 +96,7 @@ class PublishingVerbs:
         replace: bool = False,
         copies: int = 0,
         timeout: float = 60.0,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         revive: bool = True,
         inside: Path | None = None,
         crew: Workers | None = None,
@@ -152,7 +152,7 @@ class PublishingVerbs:
         *,
         copies: int = 0,
         timeout: float = 60.0,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> CommitReceipt:
         """Commit a folder in each entry that mirrors it, and wait until `copies` other peers hold it all."""
         self._engine.require_open()
@@ -183,7 +183,11 @@ class PublishingVerbs:
         )
 
     async def _await_copies(
-        self, records: Callable[[], list[Record]], copies: int, deadline: float, progress: Progress | None
+        self,
+        records: Callable[[], list[Record]],
+        copies: int,
+        deadline: float,
+        progress: ProgressCallback | None,
     ) -> list[str]:
         """Wait until `copies` other nodes each hold all `records()`, and return those that do."""
         core, tried = self._engine.core, dict[Record, dict[PeerId, None]]()

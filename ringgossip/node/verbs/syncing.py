@@ -26,7 +26,7 @@ from ringgossip.protocol.core import Emit
 from ringgossip.protocol.requests.answers import SyncRequest, UnderReplicated
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import DrainResult, SyncResult
-from ringgossip.storage.published.prepared import Progress
+from ringgossip.storage.published.prepared import ProgressCallback
 
 _PROGRESS_SECONDS = 0.25
 _ROTATION_POLL = 0.05
@@ -55,7 +55,7 @@ class SyncVerbs:
         require_confirmation: bool = False,
         source_node: str | None = None,
         reason: str = "",
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
     ) -> SyncResult:
         """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair."""
         if timeout is None:
@@ -119,7 +119,7 @@ class SyncVerbs:
         )
         return await self._sync(asked, None)
 
-    async def _sync(self, asked: SyncRequest, progress: Progress | None) -> SyncResult:
+    async def _sync(self, asked: SyncRequest, progress: ProgressCallback | None) -> SyncResult:
         self._engine.require_open()
         core = self._engine.core
         with self._engine.pending.expect() as reply:

@@ -23,7 +23,7 @@ from ringgossip.folders.mirror.resuming import (
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.delivery.waiting import Found, WaitForAll, WaitForArrival, wait_for_one
+from ringgossip.node.delivery.waiting import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.publisher import Publisher
@@ -127,7 +127,7 @@ class VersionVerbs:
         deadline = trio.current_time() + request.timeout
         listed = self._listed_authors(kind, name)
         arrived = await WaitForArrival(self._engine, folders, request).run()
-        if isinstance(arrived, Found):
+        if isinstance(arrived, LocatedVersion):
             return self._delivered(arrived, "")
         if delivered:
             folders = self._deliveries.taking(arrived.record.key)
@@ -325,7 +325,7 @@ class VersionVerbs:
         if errors:
             raise errors[0]
 
-    async def _own_games_in_no_folder(self, kind: str, deadline: float) -> list[Found]:
+    async def _own_games_in_no_folder(self, kind: str, deadline: float) -> list[LocatedVersion]:
         """Fetch the games that this node published before a restore. No delivery brings them back."""
         if not KINDS[kind].has_games:
             return []
@@ -346,7 +346,7 @@ class VersionVerbs:
                 f"you need from the paths in {self._engine.store.data} to {shares[0].folder}"
             )
             assert artifact.path is not None
-            found.append(Found(record, Path(artifact.path), warning))
+            found.append(LocatedVersion(record, Path(artifact.path), warning))
         return found
 
     async def _meet_members(self, seconds: float) -> None:
@@ -357,7 +357,7 @@ class VersionVerbs:
             while not self._query.contacts().is_settled:
                 await trio.sleep(_MEETING_POLL)
 
-    def _delivered(self, found: Found, warning: str) -> Artifact:
+    def _delivered(self, found: LocatedVersion, warning: str) -> Artifact:
         artifact = artifact_of(self._query.artifact_view(found.record), None)._replace(path=str(found.path))
         return artifact.noted(warning=found.warning or warning)
 

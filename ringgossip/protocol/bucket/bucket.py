@@ -288,7 +288,7 @@ class BucketMachine:
 
     def done(self, ticket: int, result: Any, now: float) -> Out:
         """Handle the result of a job, whose type `jobs.py` names."""
-        if isinstance(result, jobs.Progress):
+        if isinstance(result, jobs.JobProgress):
             self._transfer.scheduler.received(result.length, now)
             if not result.length:
                 self.first_read.progressed(now)

@@ -1,7 +1,8 @@
 """The jobs that the core gives to the bucket's driver, and their results.
 
 The effect `UseBucket(ticket, job)` is answered by the input `bucket_done(ticket, result)`, where the result
-is the one that the job's docstring names, or `Failed`. Before that, a job may report `Progress` the same way.
+is the one that the job's docstring names, or `Failed`. Before that, a job may report `JobProgress` the same
+way.
 """
 
 from enum import Enum
@@ -164,7 +165,7 @@ class Names:
 
 
 @frozen
-class Progress:
+class JobProgress:
     """A job is still running, and is about to download `length` bytes of content."""
 
     length: int = 0
@@ -221,4 +222,4 @@ class Failed:
     is_foreign: bool = False  # The bucket answers, but its marker is gone or is not ours.
 
 
-Result = Scanned | Names | Described | Uploaded | Unproven | Manifest | Progress | int | Failed | None
+Result = Scanned | Names | Described | Uploaded | Unproven | Manifest | JobProgress | int | Failed | None

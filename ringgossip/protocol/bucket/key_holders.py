@@ -20,8 +20,8 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
-from ringgossip.protocol.policy.census import Wanted, refusal_code
-from ringgossip.protocol.policy.eligibility import Verdict
+from ringgossip.protocol.policy.census import WantedBecause, refusal_code
+from ringgossip.protocol.policy.eligibility import Eligibility
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 
 WRITES, READS, FAILS = "w", "r", "-"
@@ -67,7 +67,9 @@ class KeyHolders:
     """The members with keys to our bucket or, if we have no keys, to the one that we follow."""
 
     def __init__(
-        self, membership: Membership, wanting_of: Callable[[PeerId, Record, bool], Wanted | Verdict]
+        self,
+        membership: Membership,
+        wanting_of: Callable[[PeerId, Record, bool], WantedBecause | Eligibility],
     ) -> None:
         """`wanting_of(peer, record, asked)` returns why a member wants a version, or why not."""
         self._membership = membership

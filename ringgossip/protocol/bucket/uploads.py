@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
-from ringgossip.content.archive import Summary
+from ringgossip.content.archive import ArchiveSummary
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of, shard_count, shard_names
 from ringgossip.identity import PeerId
@@ -55,7 +55,7 @@ _WriteJob = Upload | Rebase | Prune
 
 
 @dataclass(slots=True)
-class _Pending:
+class _PendingUpload:
     """An artifact whose current version the bucket lacks."""
 
     since: float  # when the bucket last received any version of it, or we began to wait
@@ -116,7 +116,7 @@ class Uploads:
         self._discovery = discovery
         self._claims = claims
         self._membership = context.membership
-        self._pending: dict[bytes, _Pending] = {}  # by key hash
+        self._pending: dict[bytes, _PendingUpload] = {}  # by key hash
         self._successors = Successors(
             catalog=context.catalog, contents=contents, is_held=context.placement.holders
         )
@@ -163,7 +163,7 @@ class Uploads:
         if not self._holders.can_write(record.kind):
             self._forget(record.key)
         elif urgent or is_ours or self._is_writer() or key_hash in self._pending:
-            pending = self._pending.setdefault(key_hash, _Pending(now))
+            pending = self._pending.setdefault(key_hash, _PendingUpload(now))
             pending.is_urgent |= urgent
             pending.versions.add(record.sequence, now, held=self._contents.sequence(record.key))
             self._deadlines.set(("", key_hash), now)
@@ -209,7 +209,7 @@ class Uploads:
         for record in self._versions.all_visible() if self._holders.ours else ():
             is_covered = origin in (None, record.origin)
             if is_covered and self._gaps.is_incomplete(record) and self._holders.can_write(record.kind):
-                self._pending.setdefault(record.key.hash, _Pending(now)).is_urgent = True
+                self._pending.setdefault(record.key.hash, _PendingUpload(now)).is_urgent = True
                 out += self._decide(record.key.hash, now)
         return out
 
@@ -420,7 +420,7 @@ class Uploads:
             return self._me in writers and self._awaits_successors(lacking)
         return uploadable is None and self._versions.visible(lacking.key) == lacking
 
-    def _schedule(self, record: Record, pending: _Pending, writers: list[PeerId], now: float) -> Out:
+    def _schedule(self, record: Record, pending: _PendingUpload, writers: list[PeerId], now: float) -> Out:
         """Decide about a version that we hold and the bucket lacks."""
         key_hash = record.key.hash
         if (
@@ -442,7 +442,7 @@ class Uploads:
         self._deadlines.set(("", key_hash), due)
         return self._ask_writer(record, pending, writers)
 
-    def _ask_writer(self, record: Record, pending: _Pending, writers: list[PeerId]) -> Out:
+    def _ask_writer(self, record: Record, pending: _PendingUpload, writers: list[PeerId]) -> Out:
         if self._gaps.is_earlier(record):
             return [] if self._me in writers else self._offer(record, writers)
         if writers[0] == self._me:
@@ -457,7 +457,7 @@ class Uploads:
         """Offer an earlier version to the first writer, if there is one."""
         return self._unsent.say(writers[0], EarlierOffer(record.packed, True)) if writers else []
 
-    def _due(self, record: Record, pending: _Pending, writers: list[PeerId], now: float) -> float:
+    def _due(self, record: Record, pending: _PendingUpload, writers: list[PeerId], now: float) -> float:
         """Return when we should upload a version that we hold."""
         assert self._settings is not None
         if self._gaps.is_earlier(record):
@@ -579,9 +579,9 @@ class Uploads:
 
     # --- queries and time -------------------------------------------------------------------------
 
-    def awaits_end(self, newest: Record | Summary) -> bool:
+    def awaits_end(self, newest: Record | ArchiveSummary) -> bool:
         """Return whether the bucket has a version of an artifact, but not the withdrawal that follows it."""
-        key_hash = newest.key_hash if isinstance(newest, Summary) else newest.key.hash
+        key_hash = newest.key_hash if isinstance(newest, ArchiveSummary) else newest.key.hash
         stored = version_of(self._contents.newest.get(key_hash, b""))[0]
         return newest.withdrawn and 0 < stored < newest.sequence
 

@@ -24,12 +24,12 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.digest import HASHES, Entry, Payload, Step, Walk, answer
+from ringgossip.content.digest import HASHES, DigestEntry, Payload, Step, Walk, answer
 from ringgossip.content.record import Record
 from ringgossip.content.sets import CERTIFICATES, JOINED, SETS, kind_of
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.catalog.backlog import BATCH, Backlog
+from ringgossip.protocol.catalog.backlog import BATCH, RecordBacklog
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
@@ -97,7 +97,7 @@ class AntiEntropy:
         self._routine_until = -NEVER  # Until then, other nodes may lack routine records that we have.
         self._exact_at = now + settings.exact_interval
         self._rng = rng
-        self.backlog = Backlog(catalog, unverified)
+        self.backlog = RecordBacklog(catalog, unverified)
         self._linked: dict[PeerId, bool] = {}  # -> whether it was sent the listed records
         # Peers whose catalog root differs from ours: peer -> (time it first differed, its root).
         self._differs: dict[PeerId, tuple[float, bytes]] = {}
@@ -446,7 +446,7 @@ class AntiEntropy:
             for start in range(0, len(packed), size)
         ]
 
-    def _ask_for(self, set_: str, entries: list[Entry], peer: PeerId, now: float) -> Out:
+    def _ask_for(self, set_: str, entries: list[DigestEntry], peer: PeerId, now: float) -> Out:
         if len(entries) >= _FAR_BEHIND and peer in self._linked and kind_of(set_) != CERTIFICATES:
             self.backlog.add(peer, set_, entries, now)
             return []

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.digest import ENTRY_BYTES, Entry
+from ringgossip.content.digest import ENTRY_BYTES, DigestEntry
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.wire.messages import RecordsWanted
@@ -21,7 +21,7 @@ _TIMEOUT: Final = 10.0  # A peer does not answer while we are over its quota.
 _POLL: Final = 0.02
 
 
-class Backlog:
+class RecordBacklog:
     """The entries that walks have found, and that we have yet to request."""
 
     def __init__(self, catalog: Catalog, unverified: Callable[[], int]) -> None:
@@ -35,7 +35,7 @@ class Backlog:
     def __len__(self) -> int:
         return sum(map(len, self._queues.values()))
 
-    def add(self, peer: PeerId, set_: str, entries: list[Entry], now: float) -> None:
+    def add(self, peer: PeerId, set_: str, entries: list[DigestEntry], now: float) -> None:
         """Queue entries that a peer has and we lack."""
         queue = self._queues.setdefault(peer, deque())
         for start in range(0, len(entries), BATCH):

@@ -16,7 +16,7 @@ from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.first_read import FirstRead
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.census import refusal_code
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
@@ -32,11 +32,11 @@ def outranks(kind: str, other: str) -> bool:
     return kind == "models" != other
 
 
-def _is_prefix(record: Record, delivered: Entry | None) -> bool:
+def _is_prefix(record: Record, delivered: DeliveredPath | None) -> bool:
     return delivered is not None and record.key != delivered.key and record.root.hex() in delivered.prefixes
 
 
-def _may_have_other_name(local: Record, winner: Record | None, delivered: Entry | None) -> bool:
+def _may_have_other_name(local: Record, winner: Record | None, delivered: DeliveredPath | None) -> bool:
     """A rotation has emptied a path. While its next file is on the way, the old games must not return."""
     if winner is None or local.sequence >= winner.sequence:
         return local.attrs.renamed
@@ -159,7 +159,7 @@ class Choice:
         return sorted(found, key=lambda version: precedence(version[0]))
 
     def delivery(
-        self, slot: Slot, delivered: Entry | None, now: float = 0.0, *, once: bool = False
+        self, slot: Slot, delivered: DeliveredPath | None, now: float = 0.0, *, once: bool = False
     ) -> Record | WhenMissing:
         """Return the version that belongs at a slot's path. With `once`, never a content that was taken."""
         chosen = self._chosen(slot, delivered, now)
@@ -170,7 +170,9 @@ class Choice:
         is_new = delivered is None or precedence(delivered) != precedence(chosen)
         return WhenMissing.LATER if is_new and self._first_read.is_reading(slot.kind, slot.name) else chosen
 
-    def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
+    def candidates(
+        self, slot: Slot, delivered: DeliveredPath | None, now: float, all_here: bool
+    ) -> list[Record]:
         """Return the versions that may get the path. With `all_here`, as if this node had every replica."""
         listed = [rival for rival in self.versions_by_author(slot) if not _is_prefix(rival, delivered)]
         listed = [rival for rival in listed if not self._is_skipped(rival)] or listed
@@ -181,7 +183,7 @@ class Choice:
         """A lone node does not download what its own clock calls expired, so no rival may wait for that."""
         return self._rules.has_unconfirmed_expiry(record) and self.readable(record) is None
 
-    def awaited(self, slot: Slot, delivered: Entry | None, now: float) -> Record | None:
+    def awaited(self, slot: Slot, delivered: DeliveredPath | None, now: float) -> Record | None:
         """Return another node's version that `delivery` would choose if this node had every replica."""
         listed = self.candidates(slot, delivered, now, all_here=True)
         record = self.winning_version(listed)
@@ -191,7 +193,7 @@ class Choice:
             return None
         return record
 
-    def _is_ahead(self, delivered: Entry, record: Record, listed: list[Record]) -> bool:
+    def _is_ahead(self, delivered: DeliveredPath, record: Record, listed: list[Record]) -> bool:
         """Return whether a delivered copy still counts, and is newer than `record`: it outlives replicas."""
         newest = self._catalog.get(delivered.key)
         if (
@@ -249,7 +251,7 @@ class Choice:
         )
 
     def _first_living(
-        self, listed: list[Record], delivered: Entry | None, now: float, all_here: bool
+        self, listed: list[Record], delivered: DeliveredPath | None, now: float, all_here: bool
     ) -> list[Record]:
         """Pick one author of a growing file. Following the latest would swap the path with every append."""
         is_emptied = delivered is not None and delivered.signature is None
@@ -265,7 +267,7 @@ class Choice:
 
         return [max(listed, key=rank)]
 
-    def _chosen(self, slot: Slot, delivered: Entry | None, now: float) -> Record | WhenMissing:
+    def _chosen(self, slot: Slot, delivered: DeliveredPath | None, now: float) -> Record | WhenMissing:
         listed = self.candidates(slot, delivered, now, all_here=False)
         last = None if listed or slot.origin == self._name else self._last_of_series(slot)
         if last is not None:
@@ -275,7 +277,7 @@ class Choice:
             return local or WhenMissing.LEAVE
         return self._instead_of(delivered, local, listed)
 
-    def _best_local(self, slot: Slot, listed: list[Record], delivered: Entry | None) -> Record | None:
+    def _best_local(self, slot: Slot, listed: list[Record], delivered: DeliveredPath | None) -> Record | None:
         """Return the version on this node that comes closest to the one that counts."""
         winner = self.winning_version(listed)
         # An older version by the same author will do, or an author that publishes faster than we download
@@ -303,7 +305,7 @@ class Choice:
         return has_deleted_games and refusal_code(self._wants.our_verdict(winner)) == "evicted"
 
     def _instead_of(
-        self, delivered: Entry, local: Record | None, listed: list[Record]
+        self, delivered: DeliveredPath, local: Record | None, listed: list[Record]
     ) -> Record | WhenMissing:
         """Return what becomes of a path that holds a delivery, given the best local version."""
         newest = self._catalog.get(delivered.key)

@@ -48,7 +48,7 @@ class Content(NamedTuple):
 _EMPTY_MODEL: Final = Content.of_bytes(b"", KINDS["models"].chunk_size).root
 
 
-class Entry(NamedTuple):
+class DeliveredPath(NamedTuple):
     """One delivered path."""
 
     key: ArtifactKey
@@ -76,19 +76,23 @@ class Entry(NamedTuple):
     listed_beside: str = ""  # repeats `subject`, for a checksum file that is an artifact too
 
     @classmethod
-    def of(cls, record: Record) -> "Entry":
+    def of(cls, record: Record) -> "DeliveredPath":
         """Return the entry of a version, without any content."""
         target = "" if (named := target_of(record)) is None else named.text
         entry = cls(record.key, record.sequence, record.stamp, target=target, root=record.root.hex())
         return entry._replace(saved_ns=position(record)[0] * 10**6, epoch=epoch_of(record))
 
-    def after_delivery(self, record: Record, content: Content, signature: Signature | None) -> "Entry":
+    def after_delivery(
+        self, record: Record, content: Content, signature: Signature | None
+    ) -> "DeliveredPath":
         """Return the path's entry once `record` is there."""
-        after = Entry.of(record)._replace(contents=(content,), signature=signature, run_due=self.run_due)
+        after = DeliveredPath.of(record)._replace(
+            contents=(content,), signature=signature, run_due=self.run_due
+        )
         taken = tuple(mark for mark in self.taken if mark != taken_mark(record))
         return after._replace(taken=taken, prefixes=self.prefixes if after.root == self.root else ())
 
-    def after_taking(self, root: str) -> "Entry":
+    def after_taking(self, root: str) -> "DeliveredPath":
         """Return the entry of an inbox's path once a program has taken this content."""
         mark = root + self.target  # A marker has one content for all targets.
         taken = (*(earlier for earlier in self.taken if earlier != mark), mark)[-_MAX_TAKEN:]
@@ -120,14 +124,14 @@ class Entry(NamedTuple):
         return any(content.target.startswith("/") for content in self.contents)
 
 
-class Entries(dict[str, Entry]):
+class Entries(dict[str, DeliveredPath]):
     """The entries of one folder, by relative path. One thread calls `put` and `forget`; any may read."""
 
     def __init__(self) -> None:
         self._index: dict[tuple[str, str], set[str]] = {}  # the paths that have each of the `_labels`
         self.present = 0  # how many paths have a file or folder
 
-    def put(self, path: str, entry: Entry) -> None:
+    def put(self, path: str, entry: DeliveredPath) -> None:
         self._relabel(path, entry)
         self[path] = entry
 
@@ -135,7 +139,7 @@ class Entries(dict[str, Entry]):
         self._relabel(path, None)
         del self[path]
 
-    def _relabel(self, path: str, entry: Entry | None) -> None:
+    def _relabel(self, path: str, entry: DeliveredPath | None) -> None:
         self.present += _is_present(entry) - _is_present(self.get(path))
         before, after = _labels(self.get(path)), _labels(entry)
         for label in after - before:
@@ -149,7 +153,7 @@ class Entries(dict[str, Entry]):
         """Return the paths of the sidecars that were delivered with `path`."""
         return sorted(self._index.get(("subject", path), ()))
 
-    def pointers(self, kind: str, name: str) -> list[Entry]:
+    def pointers(self, kind: str, name: str) -> list[DeliveredPath]:
         """Return the pointers to any content of a name."""
         return list(filter(None, map(self.get, sorted(self._index.get(("target", f"{kind}/{name}"), ())))))
 
@@ -157,16 +161,16 @@ class Entries(dict[str, Entry]):
         """Return the paths at which a user's own file or symlink stands in for a model file."""
         return sorted(self._index.get(("users", "models"), ()))
 
-    def with_root(self, root: str) -> list[Entry]:
+    def with_root(self, root: str) -> list[DeliveredPath]:
         """Return the entries of the versions with this content."""
         return list(filter(None, map(self.get, list(self._index.get(("root", root), ())))))
 
 
-def _is_present(entry: Entry | None) -> bool:
+def _is_present(entry: DeliveredPath | None) -> bool:
     return entry is not None and bool(entry.contents or entry.signature) and not entry.is_away
 
 
-def _labels(entry: Entry | None) -> set[tuple[str, str]]:
+def _labels(entry: DeliveredPath | None) -> set[tuple[str, str]]:
     if entry is None or entry.is_away:
         return set()
     labels = {"subject": entry.subject, "target": entry.target.rpartition("@")[0], "root": entry.root}
@@ -185,7 +189,7 @@ def epoch_of(record: Record) -> str:
     return str(record.metadata.get(FILE_EPOCH, "")) if may_grow else ""
 
 
-def may_append(delivered: Entry, record: Record, once: bool) -> bool:
+def may_append(delivered: DeliveredPath, record: Record, once: bool) -> bool:
     """Return whether `record` may extend the delivered file in place, instead of replacing it."""
     epoch = epoch_of(record)
     return bool(epoch) and not once and (delivered.key, delivered.epoch) == (record.key, epoch)

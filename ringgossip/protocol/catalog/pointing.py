@@ -12,7 +12,7 @@ from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Choice, Slot, WhenMissing
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
 
@@ -20,7 +20,7 @@ from ringgossip.protocol.context import Context
 IsThere = Callable[[Target], bool]
 
 
-class Folder(Protocol):
+class FolderRules(Protocol):
     """A folder of `deliver:`, with the rules that name it."""
 
     def slot_of(self, key: ArtifactKey) -> Slot | None:
@@ -57,7 +57,7 @@ class PointerRules:
     def delivery(
         self,
         slot: Slot,
-        delivered: Entry | None,
+        delivered: DeliveredPath | None,
         now: float = 0.0,
         *,
         once: bool = False,
@@ -79,12 +79,12 @@ class PointerRules:
         is_taken = once and delivered is not None and taken_mark(stand_in) in delivered.taken
         return WhenMissing.LEAVE if is_taken else stand_in
 
-    def target_slots(self, folder: Folder, target: Target) -> set[Slot]:
+    def target_slots(self, folder: FolderRules, target: Target) -> set[Slot]:
         """Return the slots in a folder that some author's artifact of the target's name has."""
         records = self._choice.records(Slot(target.kind, "", target.name))
         return {slot for record in records if (slot := folder.slot_of(record.key))}
 
-    def is_target_there(self, here: Folder, folders: Iterable[Folder], target: Target) -> bool:
+    def is_target_there(self, here: FolderRules, folders: Iterable[FolderRules], target: Target) -> bool:
         """Return whether a target is in the folder `here` or, without a rule there, in each that gets it."""
         key = ArtifactKey(target.kind, "", target.name)
         getting = [folder for folder in folders if folder.expected_slot(key)]
@@ -105,7 +105,9 @@ class PointerRules:
         found = (*self._versions.claimed_versions(newest.key), self._choice.readable(newest))
         return [version for version in found if version is not None and version.sequence > since]
 
-    def _is_held(self, chosen: Record | WhenMissing, delivered: Entry, pointers: Sequence[Stamped]) -> bool:
+    def _is_held(
+        self, chosen: Record | WhenMissing, delivered: DeliveredPath, pointers: Sequence[Stamped]
+    ) -> bool:
         if not isinstance(chosen, Record):
             return chosen is WhenMissing.REMOVE and not delivered.is_link
         # No pointer follows a rollback, a withdrawal or another author's version, so those do not wait.

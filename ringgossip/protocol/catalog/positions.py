@@ -22,7 +22,7 @@ from ringgossip.protocol.core import Draft
 _MAX_POSITION: Final = 2**63 - 1
 
 
-class _Batch(NamedTuple):
+class _NameBatch(NamedTuple):
     """Names of one pattern whose files all existed when the first of them was published."""
 
     found_at: int
@@ -37,9 +37,9 @@ class Positions:
         self._catalog = catalog
         self._series = series
         self._highest: dict[str, int] = {}  # by kind
-        self._batches: dict[tuple[str, str], _Batch] = {}  # the last one, by kind and pattern
+        self._batches: dict[tuple[str, str], _NameBatch] = {}  # the last one, by kind and pattern
         # The same for the files that were there at this start. A new save may overtake some of them.
-        self._at_start: dict[tuple[str, str], _Batch] = {}
+        self._at_start: dict[tuple[str, str], _NameBatch] = {}
 
     def assign(self, draft: Draft, attrs: VersionAttributes) -> int:
         """Return `attrs.position` for a new version with these terms; 0 if the record need not state it."""
@@ -56,7 +56,7 @@ class Positions:
         is_implied = at == attrs.saved_at and not attrs.newest
         return 0 if is_implied else at
 
-    def _choose(self, draft: Draft, attrs: VersionAttributes, batch: _Batch) -> int:
+    def _choose(self, draft: Draft, attrs: VersionAttributes, batch: _NameBatch) -> int:
         """Apply the three rules."""
         known = self._catalog.named(draft.kind, draft.name)
         own = [record for record in known if record.origin == self._name]
@@ -121,25 +121,25 @@ class Positions:
                 at = max(at, theirs.position + 1)
         return max(1, min([at, *limits]))
 
-    def _batch_for(self, kind: str, name: str, attrs: VersionAttributes) -> _Batch:
+    def _batch_for(self, kind: str, name: str, attrs: VersionAttributes) -> _NameBatch:
         """Return the last batch if this file existed when that was found; otherwise begin a new one."""
         key = (kind, pattern_of(name))
         last = self._batches.get(key)
         if last is not None and numbers(name) and 0 < attrs.saved_at <= last.found_at <= attrs.published_at:
             return last
-        self._batches[key] = _Batch(attrs.published_at, [])
+        self._batches[key] = _NameBatch(attrs.published_at, [])
         return self._batches[key]
 
-    def _add(self, kind: str, name: str, batch: _Batch, at: int) -> None:
+    def _add(self, kind: str, name: str, batch: _NameBatch, at: int) -> None:
         batch.names.insert(_index_after(batch, name), (numbers(name), at))
         self._highest[kind] = max(self._highest[kind], at)
 
 
-def _index_after(batch: _Batch, name: str) -> int:
+def _index_after(batch: _NameBatch, name: str) -> int:
     return bisect(batch.names, (numbers(name), _MAX_POSITION))
 
 
-def _next_higher(batch: _Batch, name: str) -> int:
+def _next_higher(batch: _NameBatch, name: str) -> int:
     """Return the position of the name with the next higher numbers; the maximum if there is none."""
     index = _index_after(batch, name)
     if index == len(batch.names):

@@ -44,7 +44,7 @@ class _Rumor:
     unsent: bool = False  # published here, and its initial broadcast is pending
 
 
-class _Batch:
+class _RumorBatch:
     """A batch of rumors, packed into messages once and reused for every recipient."""
 
     __slots__ = ("_datagrams", "_links", "_packed", "added", "rumors")
@@ -139,7 +139,7 @@ class Rumors:
         rumor.rounds += 1
         partners = [peer for peer in self._partners(self._settings.fanout + 1) if peer != but]
         out: Out = []
-        packed_rumors = _Batch([rumor])
+        packed_rumors = _RumorBatch([rumor])
         for peer in partners[: self._settings.fanout]:
             out += self._send(peer, packed_rumors)
         return out
@@ -149,7 +149,7 @@ class Rumors:
         fresh = [rumor for rumor in self._hot.values() if rumor.unsent]
         if not fresh:
             return []
-        packed_rumors = _Batch(fresh)
+        packed_rumors = _RumorBatch(fresh)
         out: Out = []
         for peer in self._partners(self._settings.wide):
             out += self._send(peer, packed_rumors)
@@ -158,7 +158,7 @@ class Rumors:
             rumor.rounds += 1
         return out
 
-    def _send(self, peer: PeerId, packed_rumors: _Batch) -> Out:
+    def _send(self, peer: PeerId, packed_rumors: _RumorBatch) -> Out:
         route = self._route(peer)
         if route is None:
             return []
@@ -166,7 +166,7 @@ class Rumors:
             rumors = [rumor for rumor in packed_rumors.rumors if self._knows(peer, rumor.set)]
             if not rumors:
                 return []
-            packed_rumors = packed_rumors if len(rumors) == len(packed_rumors.rumors) else _Batch(rumors)
+            packed_rumors = packed_rumors if len(rumors) == len(packed_rumors.rumors) else _RumorBatch(rumors)
         if route is True:
             for rumor in packed_rumors.rumors:
                 rumor.knows[peer] = None
@@ -210,7 +210,7 @@ class Rumors:
             return []
         for rumor in self._hot.values():
             rumor.sends += 1
-        return self._send(peer, _Batch(list(self._hot.values())))
+        return self._send(peer, _RumorBatch(list(self._hot.values())))
 
     def _judge_round(self) -> None:
         """Reset the counter of each rumor that was new to a peer this round; count the others as useless."""
@@ -267,13 +267,13 @@ class Rumors:
     def _push(self, hot: list[_Rumor]) -> Out:
         """Send rumors to the partners of this round."""
         out: Out = []
-        packed_rumors = _Batch(hot)
+        packed_rumors = _RumorBatch(hot)
         for peer in self._partners(self._settings.fanout):
             news = hot if not self._settings.once else [rumor for rumor in hot if peer not in rumor.knows]
             if not news:
                 continue
             if news != packed_rumors.rumors:
-                packed_rumors = _Batch(news)
+                packed_rumors = _RumorBatch(news)
             sends = self._send(peer, packed_rumors)
             out += sends
             if sends:

@@ -26,7 +26,7 @@ from ringgossip.protocol.settings import DownloadSettings
 _ENOUGH_HOLDERS = 8  # With this many known holders, a version no longer counts as scarce.
 
 
-class Backlog:
+class DownloadBacklog:
     """Holds the waiting versions, and moves them between the queue and `unserved`."""
 
     def __init__(

@@ -27,7 +27,7 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Out, RandomSource
 
 # (rank, known holders, race end time, serial, weight, record); the smallest goes first.
-Entry = tuple[int, int, float, int, float, Record]
+QueueEntry = tuple[int, int, float, int, float, Record]
 
 _OLDEST_EVERY = 9  # One in this many turns goes to the entry that has waited longest.
 _LONG = 128  # entries of one kind
@@ -38,14 +38,14 @@ class DownloadQueue:
 
     def __init__(self, kinds: Iterable[str], rng: RandomSource) -> None:
         self._rng = rng
-        self._heaps: dict[str, list[Entry]] = {kind: [] for kind in kinds}
+        self._heaps: dict[str, list[QueueEntry]] = {kind: [] for kind in kinds}
         # The live entries by kind, in arrival order. Heap entries that are not listed here are stale.
-        self._entries: dict[str, dict[ArtifactKey, Entry]] = {kind: {} for kind in self._heaps}
+        self._entries: dict[str, dict[ArtifactKey, QueueEntry]] = {kind: {} for kind in self._heaps}
         # The lottery's virtual clock for each (kind, rank, holder count); there are few such groups.
         self._clocks: dict[tuple[str, int, int], float] = {}
         self._turns = dict.fromkeys(self._heaps, 0)
         # Heaps of (rank, -time of the file, entry), for the entries that joined a long queue.
-        self._latest: dict[str, list[tuple[int, int, Entry]]] = {kind: [] for kind in self._heaps}
+        self._latest: dict[str, list[tuple[int, int, QueueEntry]]] = {kind: [] for kind in self._heaps}
         self._serial = 0
         self._deferred: dict[ArtifactKey, Record] = {}
 
@@ -95,7 +95,7 @@ class DownloadQueue:
         self._serial += 1
         self.put_back((rank, holders, end, self._serial, weight, record))
 
-    def put_back(self, entry: Entry) -> None:
+    def put_back(self, entry: QueueEntry) -> None:
         """Queue an entry. One that was taken keeps its order."""
         record = entry[-1]
         entries, heap = self._entries[record.kind], self._heaps[record.kind]
@@ -111,7 +111,7 @@ class DownloadQueue:
         if len(entries) > _LONG:
             heappush(latest, (entry[0], -record.attrs.saved_at, entry))
 
-    def _is_live(self, entry: Entry) -> bool:
+    def _is_live(self, entry: QueueEntry) -> bool:
         record = entry[-1]
         return self._entries[record.kind].get(record.key) is entry
 
@@ -129,7 +129,7 @@ class DownloadQueue:
             heappop(heap)
         return None
 
-    def take(self, kind: str, *, may_be_oldest: bool = True) -> Entry:
+    def take(self, kind: str, *, may_be_oldest: bool = True) -> QueueEntry:
         """Remove and return the next entry of a kind, whose queue must not be empty.
 
         Without `may_be_oldest`, the slot is one that only the first rank has earned.
@@ -149,7 +149,7 @@ class DownloadQueue:
         self._clocks[kind, entry[0], entry[1]] = entry[2]
         return entries.pop(entry[-1].key)
 
-    def take_artifact(self, key: ArtifactKey) -> Entry | None:
+    def take_artifact(self, key: ArtifactKey) -> QueueEntry | None:
         """Remove and return an artifact's entry out of turn; None if it is not queued, or is deferred."""
         return self._entries[key.kind].pop(key, None)
 

@@ -25,8 +25,8 @@ from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.core import Abandon, Emit, Finalise, Out, Reserve
-from ringgossip.protocol.download.backlog import Backlog
-from ringgossip.protocol.download.download_queue import Entry
+from ringgossip.protocol.download.backlog import DownloadBacklog
+from ringgossip.protocol.download.download_queue import QueueEntry
 from ringgossip.protocol.download.pull import ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
@@ -53,7 +53,7 @@ class Lifecycle:
         demand: LocalDemand,
         slots: Slots,
         availability: SourceAvailability,
-        backlog: Backlog,
+        backlog: DownloadBacklog,
         scheduler: RequestScheduler,
         search: HolderSearch,
         finalising: Callable[[Record], Finalise],
@@ -78,7 +78,7 @@ class Lifecycle:
         """Start downloads while slots are free, then fill the request windows."""
         out: Out = []
         for kind in self._kinds if self._backlog.queue else ():
-            postponed: list[Entry] = []
+            postponed: list[QueueEntry] = []
             while (
                 self._backlog.queue.first_rank(kind) is not None
                 and self._slots.has_room(kind)
@@ -90,7 +90,7 @@ class Lifecycle:
                 self._backlog.queue.put_back(entry)
         return out + self._scheduler.fill(now)
 
-    def _give_turn(self, entry: Entry, postponed: list[Entry], now: float) -> Out:
+    def _give_turn(self, entry: QueueEntry, postponed: list[QueueEntry], now: float) -> Out:
         """Start a version that was taken from the queue, or let it wait: for another one, in `postponed`."""
         record = entry[-1]
         if not self._availability.is_served(record, holders := self._availability.candidates(record), now):
@@ -200,7 +200,7 @@ class Lifecycle:
         """Replace a download by that of its newer version, ahead of the queue. Its verified chunks stay."""
         key = pull.record.key
         out = self._stop(pull, True, now)
-        postponed: list[Entry] = []
+        postponed: list[QueueEntry] = []
         if (entry := self._backlog.queue.take_artifact(key)) is not None:
             out += self._give_turn(entry, postponed, now)
         for entry in postponed:

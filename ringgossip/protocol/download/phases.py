@@ -10,7 +10,7 @@ from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStarted
 from ringgossip.protocol.core import BeginPartial, BucketNeeded, Emit, Finalise, FindPages, Out
-from ringgossip.protocol.download.backlog import Backlog
+from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
@@ -27,7 +27,7 @@ class Phases:
         *,
         inventory: Inventory,
         slots: Slots,
-        backlog: Backlog,
+        backlog: DownloadBacklog,
         lifecycle: Lifecycle,
         scheduler: RequestScheduler,
         search: HolderSearch,

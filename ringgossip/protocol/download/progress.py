@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import files_text
-from ringgossip.protocol.download.backlog import Backlog
+from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.supply import NO_HOLDER, SourceAvailability
@@ -13,10 +13,10 @@ from ringgossip.protocol.download.supply import NO_HOLDER, SourceAvailability
 _DISK = "this node's disk"
 
 
-class Progress:
+class DownloadProgress:
     """Read-only questions about active and waiting downloads."""
 
-    def __init__(self, *, slots: Slots, availability: SourceAvailability, backlog: Backlog) -> None:
+    def __init__(self, *, slots: Slots, availability: SourceAvailability, backlog: DownloadBacklog) -> None:
         self._slots = slots
         self._availability = availability
         self._backlog = backlog

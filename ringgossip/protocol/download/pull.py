@@ -13,7 +13,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.chunk_picker import Availability
 from ringgossip.protocol.links.connections import nearest
-from ringgossip.protocol.policy.download_order import Lane
+from ringgossip.protocol.policy.download_order import SizeClass
 
 # The most partial holders (peers downloading the same content) to request from at once. Without a limit, each
 # upload queue is as long as the cluster is large, and most chunks are hedged and arrive twice. With 8, a
@@ -77,7 +77,7 @@ class Pull:
     rank: int  # download priority; a lower rank is served first
     started_at: float
     urgency: float = 1.0  # weight within a rank: twice the weight gets twice the bytes
-    lane: Lane = Lane.BULK
+    lane: SizeClass = SizeClass.BULK
     phase: Phase = Phase.RESERVING
     builder: ManifestBuilder | None = None
     manifest: Manifest | None = None

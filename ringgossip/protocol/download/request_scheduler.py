@@ -35,7 +35,7 @@ from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import LATE, TokenBucket
-from ringgossip.protocol.policy.download_order import Lane
+from ringgossip.protocol.policy.download_order import SizeClass
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
@@ -471,11 +471,11 @@ class RequestScheduler:
 
     def _is_crowded_out(self, source: ChunkSource, pull: Pull) -> bool:
         """Return whether a large download has lost a source's whole window to those that are only smaller."""
-        if pull.lane is not Lane.BULK:
+        if pull.lane is not SizeClass.BULK:
             return False
-        as_small = self._demand.rank(pull.record, Lane.SMALL)
+        as_small = self._demand.rank(pull.record, SizeClass.SMALL)
         others = filter(None, (self._pulls.get(pending.root) for pending in source.requests.values()))
-        return all(other.lane is Lane.UPDATE or other.rank == as_small for other in others)
+        return all(other.lane is SizeClass.UPDATE or other.rank == as_small for other in others)
 
     def _limit(self, pull: Pull, window: int, now: float) -> int:
         """Return how many chunks the next request may name."""
@@ -594,7 +594,7 @@ class RequestScheduler:
             compressed,
             bases,
             referred,
-            pull.lane is Lane.UPDATE,
+            pull.lane is SizeClass.UPDATE,
         )
         return [Send(source.peer, wanted, LINK)]
 

@@ -5,7 +5,7 @@ Every wanted record waits in the `backlog` until `lifecycle` gives it one of the
 peers that have any, rarest first (`request_scheduler`); `replies` and `bodies` handle the answers.
 
 - Priority is evaluated for every request, so a checkpoint never waits behind a database, and a new game
-  waits behind neither (`Lane` in `policy/download_order.py`). The total bytes in flight are bounded.
+  waits behind neither (`SizeClass` in `policy/download_order.py`). The total bytes in flight are bounded.
 - A chunk is requested twice only if there is nothing else to request from that holder.
 - A silent holder's requests are reassigned, but its late responses are accepted.
 """
@@ -17,13 +17,13 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Finalise, Out, RandomSource, RouteFailed, Send
-from ringgossip.protocol.download.backlog import Backlog
+from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.bodies import Bodies
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.lifecycle import STALLED, Lifecycle
 from ringgossip.protocol.download.phases import Phases
-from ringgossip.protocol.download.progress import Progress
+from ringgossip.protocol.download.progress import DownloadProgress
 from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.replies import Replies
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
@@ -33,7 +33,7 @@ from ringgossip.protocol.download.supply import BucketSource, SourceAvailability
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.download_order import SMALL_BYTES, Lane
+from ringgossip.protocol.policy.download_order import SMALL_BYTES, SizeClass
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -138,7 +138,7 @@ class Transfer:
             pulls=slots.by_root,
             holders=holders,
         )
-        self.backlog = backlog = Backlog(
+        self.backlog = backlog = DownloadBacklog(
             settings=settings,
             demand=demand,
             availability=availability,
@@ -182,7 +182,7 @@ class Transfer:
         self.bodies = Bodies(
             slots=slots, availability=availability, lifecycle=lifecycle, phases=phases, scheduler=scheduler
         )
-        self.progress = Progress(slots=slots, availability=availability, backlog=backlog)
+        self.progress = DownloadProgress(slots=slots, availability=availability, backlog=backlog)
 
     # --- what we want -------------------------------------------------------------------------------
 
@@ -416,7 +416,7 @@ class Transfer:
     def is_small(self, root: bytes) -> bool:
         """Return whether a download takes little disk work: it is a small file, or a live one's change."""
         pull = self._slots.by_root.get(root)
-        if pull is None or pull.lane is Lane.BULK:
+        if pull is None or pull.lane is SizeClass.BULK:
             return False
         return KINDS[pull.record.kind].live or pull.record.size <= SMALL_BYTES
 

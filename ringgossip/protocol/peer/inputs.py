@@ -20,8 +20,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.catalog.pointing import Folder, IsThere
+from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.pointing import FolderRules, IsThere
 from ringgossip.protocol.core import (
     BY_BULK,
     Cause,
@@ -200,7 +200,13 @@ class PeerCore:
         return finish(m, out, now)
 
     def delivery_checked(
-        self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
+        self,
+        folder: FolderRules,
+        slot: Slot,
+        has: DeliveredPath | None,
+        links: bool,
+        is_there: IsThere,
+        now: float,
     ) -> list[Effect]:
         """Note what a path of `deliver:` holds after each attempt to update it. Needed only with `keep:`."""
         m = self.machines

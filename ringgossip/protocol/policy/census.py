@@ -28,7 +28,7 @@ from ringgossip.filters import Filter
 from ringgossip.identity import PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.eligibility import CODES, Candidate, Refusal, Verdict, may_receive
+from ringgossip.protocol.policy.eligibility import CODES, Candidate, Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.weights import holder_worth
 
@@ -40,7 +40,7 @@ _Domain = tuple[str, str | PeerId]  # a failure domain: one peer, or one storage
 
 
 @frozen
-class Wanted:
+class WantedBecause:
     """A verdict that an artifact is wanted; truthy. `why` is `role`, `holder` or `asked`."""
 
     why: str
@@ -50,7 +50,7 @@ class Wanted:
         return True
 
 
-def refusal_code(verdict: Wanted | Verdict) -> str:
+def refusal_code(verdict: WantedBecause | Eligibility) -> str:
     """Return the reason code of a refusal; empty for any other verdict."""
     return verdict.code if isinstance(verdict, Refusal) else ""
 
@@ -112,9 +112,9 @@ def selects(peer: Candidate, record: Record) -> bool:
     return record.kind in wanted_kinds(peer) or first_match(peer.filters, record) is not None
 
 
-def wanted_by_filter(name: str, matched: Filter) -> Wanted:
+def wanted_by_filter(name: str, matched: Filter) -> WantedBecause:
     """Return the verdict for a node that wants an artifact because of a filter."""
-    return Wanted("role", f"{name}: its `want:` or `deliver:` names {matched}")
+    return WantedBecause("role", f"{name}: its `want:` or `deliver:` names {matched}")
 
 
 def _group_by_filters(members: Iterable[Candidate], kind: str) -> dict[tuple[Filter, ...], list[PeerId]]:
@@ -234,7 +234,7 @@ class Census:
         self._narrowed: dict[object, Census] = {}  # cache of `for_version` and `of_keepers`
         self._ranked: dict[bytes, list[Candidate]] = {}  # cache of `_backups_by_hash`, by key hash
         # Cache of the verdict for each member whose role wants this kind; it holds for every artifact.
-        self._role_verdicts: dict[PeerId, Wanted] = {}
+        self._role_verdicts: dict[PeerId, WantedBecause] = {}
 
     def _takes(self, member: Candidate) -> bool:
         """Return whether a member wants these artifacts for itself, without being chosen or asked."""
@@ -459,7 +459,7 @@ class Census:
         asked: bool = False,
         incumbents: Incumbents = (),
         awaited: Sequence[PeerId] = (),
-    ) -> Wanted | Verdict:
+    ) -> WantedBecause | Eligibility:
         """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
         member = self._members[me]
         read_refusal = self._read_refusals.get(me)
@@ -480,12 +480,14 @@ class Census:
                 "storage_group", f"{member.name} reads the disk of {origin}, where the file is stored"
             )
         if asked:
-            return Wanted("asked", f"{member.name} was asked to get it, by a user there or another peer")
+            return WantedBecause(
+                "asked", f"{member.name} was asked to get it, by a user there or another peer"
+            )
         if self._takes(member):
             return self._verdict_as_taker(member, key)
         return self._verdict_as_backup(member, key, origin, incumbents, awaited)
 
-    def _verdict_as_taker(self, taker: Candidate, key: bytes) -> Wanted | Verdict:
+    def _verdict_as_taker(self, taker: Candidate, key: bytes) -> WantedBecause | Eligibility:
         """Return the verdict for a member whose role or filters select the artifact."""
         downloader = self._downloader_for(taker, key)
         if downloader is not taker:
@@ -495,12 +497,14 @@ class Census:
         if taker.peer in self._matched_filters:
             return wanted_by_filter(taker.name, self._matched_filters[taker.peer])
         if taker.peer not in self._role_verdicts:
-            self._role_verdicts[taker.peer] = Wanted("role", f"{taker.name}: {_why_taken(taker)} {self.kind}")
+            self._role_verdicts[taker.peer] = WantedBecause(
+                "role", f"{taker.name}: {_why_taken(taker)} {self.kind}"
+            )
         return self._role_verdicts[taker.peer]
 
     def _verdict_as_backup(
         self, member: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]
-    ) -> Wanted | Verdict:
+    ) -> WantedBecause | Eligibility:
         """Return the verdict for a member that wants the artifact only if it was chosen to hold a copy."""
         holders = self.holders(key, origin, incumbents, awaited)
         downloader = next(
@@ -515,7 +519,7 @@ class Census:
                 "storage_group", f"{downloader.name} pulls it to the disk that {member.name} shares"
             )
         copy_text = self._copy_text(member, key, origin, incumbents, awaited)
-        return Wanted("holder", f"{member.name} was chosen to hold {copy_text}")
+        return WantedBecause("holder", f"{member.name} was chosen to hold {copy_text}")
 
     def _copy_text(
         self, holder: Candidate, key: bytes, origin: str, incumbents: Incumbents, awaited: Sequence[PeerId]

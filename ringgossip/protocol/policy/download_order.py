@@ -1,8 +1,8 @@
 """Which download goes first, and what share of a busy uplink a request gets.
 
 A trainer is downloading a new player's whole database when another player finishes one game. That game must
-not wait, so the bytes that a download lacks put it into a `Lane`. `rank_of` packs the lane, the kind and the
-priority into one number to sort by.
+not wait, so the bytes that a download lacks put it into a `SizeClass`. `rank_of` packs the lane, the kind and
+the priority into one number to sort by.
 """
 
 from enum import Enum, auto
@@ -25,7 +25,7 @@ _CATCH_UP_SHARE = 0.25  # A larger change of a file still counts as small up to 
 SHARES = {"background": 0.25, "low": 0.5, "normal": 1.0, "high": 1.5, "critical": 2.0}
 
 
-class Lane(Enum):
+class SizeClass(Enum):
     """How a download's size affects its turn."""
 
     UPDATE = auto()  # A small change of a file that we have. It goes before all kinds, in a slot of its own.
@@ -33,18 +33,18 @@ class Lane(Enum):
     BULK = auto()  # first in, first out
 
 
-def lane_of(size: int, missing: int, *, has_earlier_version: bool) -> Lane:
+def lane_of(size: int, missing: int, *, has_earlier_version: bool) -> SizeClass:
     """Return the lane of a version with `size` bytes, of which `missing` have to be sent."""
     if missing <= SMALL_BYTES:
-        return Lane.UPDATE if has_earlier_version else Lane.SMALL
+        return SizeClass.UPDATE if has_earlier_version else SizeClass.SMALL
     # The trainer was away for an hour. Those games are more than a small change, but if they queued behind
     # another player's whole database, so would all later games of this player.
     if has_earlier_version and missing <= _CATCH_UP_SHARE * size:
-        return Lane.SMALL
-    return Lane.BULK
+        return SizeClass.SMALL
+    return SizeClass.BULK
 
 
-def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: Lane = Lane.BULK) -> int:
+def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: SizeClass = SizeClass.BULK) -> int:
     """Return the order of a download; lower goes first.
 
     All backup copies go last. Otherwise updates go first, and then the order is by kind, priority and lane.
@@ -53,15 +53,15 @@ def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: Lane = L
     rank = KINDS[kind].rank * _KIND_STEP + higher_priorities * _PRIORITY_STEP
     if is_backup:
         rank += _BACKUP_STEP
-    if lane is not Lane.UPDATE:
+    if lane is not SizeClass.UPDATE:
         rank += _NON_UPDATE_STEP
-    if lane is Lane.BULK:
+    if lane is SizeClass.BULK:
         rank += _BULK_STEP
     return rank
 
 
 def is_rank_of_update(rank: int) -> bool:
-    """Return whether `rank_of` gave this rank to a download in `Lane.UPDATE`."""
+    """Return whether `rank_of` gave this rank to a download in `SizeClass.UPDATE`."""
     without_backup_step = rank % _BACKUP_STEP
     return without_backup_step < _NON_UPDATE_STEP
 

@@ -113,7 +113,7 @@ class Refusal:
         return False
 
 
-Verdict = Eligible | Refusal
+Eligibility = Eligible | Refusal
 YES = Eligible()
 _DEFAULT_RULES = DiskRules()
 _RESUME_FACTOR = 2  # A stopped disk resumes with this multiple of `min_free_bytes` and of the inode reserve.
@@ -165,7 +165,7 @@ def receivable_kinds(peer: Candidate) -> tuple[str, ...] | None:
     return (*whole_kinds, *filtered_kinds)
 
 
-def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -> Verdict:
+def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -> Eligibility:
     """Decide whether a peer may receive a kind. Its advertised refusals, if known, are final.
 
     `rules` apply only to this node: disk limits are local settings, and only their outcome is advertised.
@@ -188,7 +188,7 @@ def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -
     return _disk_verdict(peer, kind, rules)
 
 
-def _disk_verdict(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
+def _disk_verdict(peer: Candidate, kind: str, rules: DiskRules) -> Eligibility:
     """Decide whether a peer's disk has room for a kind. A refusal names the limit that was reached."""
     disk = peer.disk
     if disk is None or not disk_blocks(kind, disk, peer.disk_stopped, rules):
@@ -208,7 +208,7 @@ def _disk_verdict(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
     )
 
 
-def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:
+def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Eligibility:
     """Decide whether to push a kind: `receiver` must be eligible and not share the sender's disk."""
     verdict = may_receive(receiver, kind)
     shares_disk = sender.storage_group is not None and sender.storage_group == receiver.storage_group

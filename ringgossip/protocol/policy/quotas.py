@@ -17,7 +17,7 @@ from ringgossip.content.folders import DISK_BYTES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.policy.eligibility import YES, Refusal, Verdict
+from ringgossip.protocol.policy.eligibility import YES, Eligibility, Refusal
 from ringgossip.protocol.policy.rules import Rules
 
 _MIN_CHARGE = 4096  # Even an empty file takes a block and a row of the index.
@@ -56,7 +56,7 @@ class _Download:
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _WaitingVersions:
     """The versions that wait for room in one account."""
 
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
@@ -82,7 +82,7 @@ class Quotas:
         self._replaced_by = replaced_by
         self._used: dict[Account, int] = {}
         self._downloads: dict[ArtifactKey, _Download] = {}
-        self._waiting: dict[Account, _Waiting] = {}
+        self._waiting: dict[Account, _WaitingVersions] = {}
         self._waits_for: dict[ArtifactKey, Account] = {}
         self.check_at = NEVER
 
@@ -179,7 +179,7 @@ class Quotas:
                 return True
         return False
 
-    def verdict(self, record: Record) -> Verdict:
+    def verdict(self, record: Record) -> Eligibility:
         """Return whether a version that we lack fits into the quotas."""
         exceeded = self._exceeded_limit(record)
         if exceeded is None:
@@ -231,7 +231,7 @@ class Quotas:
         self.dequeue(record.key)
         self._waits_for[record.key] = account
         is_first = account not in self._waiting
-        waiting = self._waiting.setdefault(account, _Waiting())
+        waiting = self._waiting.setdefault(account, _WaitingVersions())
         waiting.records[record.key] = record
         waiting.insufficient_room = None
         self.check_at = min(self.check_at, now + _RECHECK)
@@ -256,7 +256,7 @@ class Quotas:
         self.check_at = now + _RECHECK if self._waiting else NEVER
         return fitting
 
-    def _take_fitting_of(self, account: Account, waiting: _Waiting) -> list[Record]:
+    def _take_fitting_of(self, account: Account, waiting: _WaitingVersions) -> list[Record]:
         """Remove and return those of one account's waiting versions that fit into its room together."""
         room = self._limit_of(account, waiting) - self._used.get(account, 0)
         if room == waiting.insufficient_room:
@@ -272,7 +272,7 @@ class Quotas:
         waiting.insufficient_room = None if fitting else room
         return fitting
 
-    def _limit_of(self, account: Account, waiting: _Waiting) -> float:
+    def _limit_of(self, account: Account, waiting: _WaitingVersions) -> float:
         """Return the limit of an account with waiting versions; infinity if it no longer has one."""
         any_record = next(iter(waiting.records.values()))
         limit_by_account = dict(self._limits(any_record))

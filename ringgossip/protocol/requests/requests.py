@@ -59,7 +59,7 @@ _MAX_ROWS = 200_000  # max (artifact, target) pairs in all running syncs togethe
 
 
 @dataclass(slots=True, eq=False)
-class Row:
+class TargetState:
     """One artifact at one target; `outcome` is empty while it is in progress."""
 
     record: Record
@@ -79,7 +79,7 @@ class Request:
     began: float
     deadline: float
     limit: TokenBucket | None  # rate limit for the downloads that this sync starts on this node
-    rows: list[Row] = field(default_factory=list)
+    rows: list[TargetState] = field(default_factory=list)
     open: int = 0
     matched: int = 0  # versions that passed the filters
     errors: list[str] = field(default_factory=list)
@@ -163,7 +163,7 @@ class Requests:
         self._fetching = fetching
         self._pending_offers = pending_offers
         self._requests: dict[int, Request] = {}
-        self._waiting: dict[tuple[bytes, PeerId], list[tuple[Request, Row]]] = {}
+        self._waiting: dict[tuple[bytes, PeerId], list[tuple[Request, TargetState]]] = {}
         self._number = 0
         self._rows = 0
 
@@ -308,7 +308,7 @@ class Requests:
         if asked.prefer_ephemeral:
             chosen.sort(key=lambda record: not self._is_ephemeral(self._membership.peer_named(record.origin)))
         out: Out = []
-        offers: dict[PeerId, list[Row]] = {}
+        offers: dict[PeerId, list[TargetState]] = {}
         for record in chosen:
             holders = self._placement.holders(record)
             for target in targets:
@@ -319,7 +319,7 @@ class Requests:
                 if self._rows >= _MAX_ROWS:
                     request.errors.append("the sync is too large: limit it to a kind, a board or targets")
                     return out
-                row = Row(record, target)
+                row = TargetState(record, target)
                 request.rows.append(row)
                 self._rows += 1
                 if target in holders and (not asked.require_confirmation or target == self._me):
@@ -335,7 +335,7 @@ class Requests:
             out += self._offer(request, target, rows)
         return out
 
-    def _begin_row(self, request: Request, row: Row, now: float) -> Out:
+    def _begin_row(self, request: Request, row: TargetState, now: float) -> Out:
         """Open a row whose target takes the version, or give it the outcome that says why it cannot move."""
         reachable = self._membership.alive()
         if row.target not in reachable:
@@ -350,13 +350,13 @@ class Requests:
         self._open(request, row)
         return []
 
-    def _request_without_holder(self, request: Request, row: Row, now: float) -> Out:
+    def _request_without_holder(self, request: Request, row: TargetState, now: float) -> Out:
         """Keep a local request for a version with no live holder, so it is pulled when one appears."""
         if row.target != self._me:
             return []
         return self._fetch(request, row.record, now)[1]
 
-    def _pull_here(self, request: Request, row: Row, now: float) -> Out:
+    def _pull_here(self, request: Request, row: TargetState, now: float) -> Out:
         self._open(request, row)
         code, out = self._fetch(request, row.record, now)
         if code:
@@ -368,7 +368,7 @@ class Requests:
             return self._fetching.hurry(record, request.priority, now)
         return self._fetching.fetch(record, request.priority, request.limit, now)
 
-    def _offer(self, request: Request, target: PeerId, rows: list[Row]) -> Out:
+    def _offer(self, request: Request, target: PeerId, rows: list[TargetState]) -> Out:
         # Persist before sending, so that a crash before the answer loses nothing.
         kept = [self._keep(row.record, target, request.priority) for row in rows]
         out = [effect for effects in kept for effect in effects]
@@ -395,11 +395,11 @@ class Requests:
         """Persist an offer, to be sent when there is a link to the target, even after a restart."""
         return self._pending_offers.keep(record, self._membership.name_of(target), priority)
 
-    def _open(self, request: Request, row: Row) -> None:
+    def _open(self, request: Request, row: TargetState) -> None:
         request.open += 1
         self._waiting.setdefault((row.record.key.hash, row.target), []).append((request, row))
 
-    def _close(self, request: Request, row: Row, outcome: str, detail: str = "") -> None:
+    def _close(self, request: Request, row: TargetState, outcome: str, detail: str = "") -> None:
         if row.outcome:
             return
         row.outcome, row.detail = outcome, detail

@@ -21,8 +21,8 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.supply import NO_HOLDER
-from ringgossip.protocol.policy.census import Wanted
-from ringgossip.protocol.policy.eligibility import Refusal, Verdict, may_receive
+from ringgossip.protocol.policy.census import WantedBecause
+from ringgossip.protocol.policy.eligibility import Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
@@ -79,8 +79,8 @@ class _Obstacles(NamedTuple):
         return next((code for code, text in self._asdict().items() if text), "")
 
 
-def _code_and_reason(verdict: Wanted | Verdict) -> tuple[str, str]:
-    if isinstance(verdict, Wanted):
+def _code_and_reason(verdict: WantedBecause | Eligibility) -> tuple[str, str]:
+    if isinstance(verdict, WantedBecause):
         return verdict.why, verdict.sentence
     if isinstance(verdict, Refusal):
         return verdict.code, verdict.sentence
@@ -328,7 +328,7 @@ class Explainer:
             raise OperationFailed(f"there is no member {node}: see `ringgossip members`")
         return record, peer
 
-    def _verdict(self, record: Record, peer: PeerId) -> Wanted | Verdict:
+    def _verdict(self, record: Record, peer: PeerId) -> WantedBecause | Eligibility:
         """Return why a node wants a version, or why not, using local details if it is this node."""
         rules = self._rules
         if peer != self._me:

@@ -158,7 +158,7 @@ _STEP = 1000  # records per batch; takes a few milliseconds
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class SearchQuery:
     """A search query; empty fields match anything. `after` is the last artifact of the previous page."""
 
     kind: str = ""
@@ -170,7 +170,7 @@ class Wanted:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResults:
     """One page of results, sorted by name. `count` and `bytes` cover all matches."""
 
     artifacts: tuple[ArtifactView, ...]
@@ -189,7 +189,7 @@ class Search:
         self._replica_map = context.replica_map
         self._views = views
 
-    def find(self, wanted: Wanted) -> Generator[None, None, Found]:
+    def find(self, wanted: SearchQuery) -> Generator[None, None, SearchResults]:
         """Return one page of results, yielding between batches."""
         text = wanted.text.casefold()
         node = self._membership.peer_named(wanted.node) if wanted.node else None
@@ -213,7 +213,7 @@ class Search:
             first = nsmallest(PAGE + 1, first + later, key=lambda record: record.key.text)
             yield
         shown = tuple(map(self._views.artifact_view, first[:PAGE]))
-        return Found(shown, count, size, len(first) > PAGE)
+        return SearchResults(shown, count, size, len(first) > PAGE)
 
     def _has_file(self, record: Record) -> bool:
         """Return whether this is the bundle of a listed artifact."""

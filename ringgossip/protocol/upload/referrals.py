@@ -20,7 +20,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.links.connections import nearest
-from ringgossip.protocol.upload.upload_queue import Wanted
+from ringgossip.protocol.upload.upload_queue import QueuedChunk
 
 COPIES = 2
 _PARTNERS = 4
@@ -46,7 +46,7 @@ class _Spread:
     is_exported: bool = False  # A chunk went to another zone.
 
 
-def _may_redirect(spread: _Spread, wanted: Wanted, chunks: int) -> bool:
+def _may_redirect(spread: _Spread, wanted: QueuedChunk, chunks: int) -> bool:
     """Return whether a request for a content of `chunks` chunks may be redirected at all."""
     if wanted.drained:
         return False  # A drain has no time for detours.
@@ -73,7 +73,7 @@ class Referrals:
         self._is_outside = is_outside
         self._spreads: dict[bytes, _Spread] = {}
 
-    def given(self, peer: PeerId, wanted: Wanted, record: Record, complete: bool, now: float) -> None:
+    def given(self, peer: PeerId, wanted: QueuedChunk, record: Record, complete: bool, now: float) -> None:
         """Record that a chunk is being sent to `peer`; `complete` means that we have the whole content."""
         if min(record.size, record.chunk_size) < _SHORT or record.size > _MAX_CHUNKS * record.chunk_size:
             return
@@ -88,7 +88,9 @@ class Referrals:
         if peer not in takers:
             takers.append(peer)
 
-    def refer(self, peer: PeerId, wanted: Wanted, chunks: int, now: float) -> tuple[list[int], list[PeerId]]:
+    def refer(
+        self, peer: PeerId, wanted: QueuedChunk, chunks: int, now: float
+    ) -> tuple[list[int], list[PeerId]]:
         """Return the chunks to redirect this peer for, and the peers to try; empty to serve the chunk.
 
         Other chunks that were sent often enough are included, or the peer would request them one by one.
@@ -110,7 +112,7 @@ class Referrals:
         spread.pullers[peer] = None
         return [first, *islice(recent, _NAMED - 1)], self._alternatives(spread, peer, wanted, chunks)
 
-    def _alternatives(self, spread: _Spread, peer: PeerId, wanted: Wanted, chunks: int) -> list[PeerId]:
+    def _alternatives(self, spread: _Spread, peer: PeerId, wanted: QueuedChunk, chunks: int) -> list[PeerId]:
         """Return the peers that a redirected requester should try."""
         others = [other for other in spread.pullers if other != peer and self._is_source_for(peer, other)]
         takers = spread.given[wanted.index]

@@ -50,9 +50,9 @@ from ringgossip.protocol.upload.upload_queue import (
     BACKGROUND,
     CRITICAL,
     UPDATE_RANK,
+    QueuedChunk,
     Requester,
     UploadQueue,
-    Wanted,
     order_of,
 )
 from ringgossip.wire.messages import (
@@ -77,7 +77,7 @@ from ringgossip.wire.messages import (
 _MAX_INDICES = 1024  # chunks per message
 
 
-class Progress:
+class ChunkAnnouncements:
     """The interested peers of each root, and the chunks not yet announced to them."""
 
     def __init__(self, interval: float, lag: Lag, elsewhere: Mapping[bytes, Mapping[PeerId, int]]) -> None:
@@ -203,7 +203,7 @@ class Serving:
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
         self._is_outside = is_outside
         self._abroad: dict[PeerId, Requester] = {}  # requesters in other zones with granted chunks
-        self._progress = Progress(settings.progress_interval, self._lag, inventory.chunks_at_peers)
+        self._progress = ChunkAnnouncements(settings.progress_interval, self._lag, inventory.chunks_at_peers)
         self._referrals = Referrals(
             linked=self._requesters.__contains__,
             is_inside=is_inside,
@@ -364,7 +364,7 @@ class Serving:
                 absent.append(index)
                 continue
             length = chunk_length(index, record.size, record.chunk_size)
-            wanted = Wanted(message.request, message.root, index, length, rank, message.priority, now)
+            wanted = QueuedChunk(message.request, message.root, index, length, rank, message.priority, now)
             wanted.is_backup, wanted.is_awaited = is_backup, is_awaited
             wanted.drained = self._place_in_drain(wanted)
             wanted.compressed, wanted.base = message.compressed, bases.get(index, b"")
@@ -450,7 +450,7 @@ class Serving:
                 self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
         return ready
 
-    def _send_chunk(self, requester: Requester, wanted: Wanted, record: Record, now: float) -> Out:
+    def _send_chunk(self, requester: Requester, wanted: QueuedChunk, record: Record, now: float) -> Out:
         """Book a granted chunk, choose its encoding, and send it."""
         chunks = chunk_count(record.size, record.chunk_size)
         if not requester.granted and now > requester.left_at:
@@ -489,7 +489,7 @@ class Serving:
             send = SendChunk(*chunk, count=len(run))
         return [send, *self._charge(requester, on_wire, now)]
 
-    def _take_run(self, requester: Requester, first: Wanted, chunk_size: int) -> list[Wanted]:
+    def _take_run(self, requester: Requester, first: QueuedChunk, chunk_size: int) -> list[QueuedChunk]:
         """Return an uncompressed chunk, and the queued chunks that go with it."""
         if chunk_size > _MAX_CHUNK_IN_RUN or not first.may_join_run:
             return [first]
@@ -513,7 +513,7 @@ class Serving:
             NEVER if left is None else left,
         )
 
-    def _should_compress(self, requester: Requester, wanted: Wanted, record: Record) -> bool:
+    def _should_compress(self, requester: Requester, wanted: QueuedChunk, record: Record) -> bool:
         limits = self._bucket.rate, requester.bucket.rate, self.account.left()
         return wanted.compressed and pays_off(
             is_fast=self._is_fast(requester, wanted),
@@ -523,7 +523,7 @@ class Serving:
             sent=requester.sent.get(wanted.root, 0),
         )
 
-    def _is_fast(self, requester: Requester, wanted: Wanted) -> bool:
+    def _is_fast(self, requester: Requester, wanted: QueuedChunk) -> bool:
         if is_slow(requester.line.meter.rate):
             return False  # A measurement outweighs a guess.
         if wanted.base and self._lag.slack:
@@ -581,7 +581,7 @@ class Serving:
             room -= size
         return places
 
-    def _place_in_drain(self, wanted: Wanted) -> int:
+    def _place_in_drain(self, wanted: QueuedChunk) -> int:
         """A stop's last games are a few chunks for their trainer, and maybe a whole file for a backup."""
         if self._draining and wanted.rank == UPDATE_RANK:
             # Yesterday's database is endangered too, but it would take all the seconds that are left.
@@ -659,7 +659,7 @@ class Serving:
         refusal = NoChunks(request, root, tuple(range(index, index + count)), "it cannot be read here")
         return [Send(peer, refusal, LINK), *self._grant(now)]
 
-    def _queue_singly(self, requester: Requester, run: list[Wanted]) -> None:
+    def _queue_singly(self, requester: Requester, run: list[QueuedChunk]) -> None:
         for wanted in run:
             wanted.alone, wanted.drained = True, self._place_in_drain(wanted)
         requester.queue = sorted(run + requester.queue, key=order_of)
@@ -769,7 +769,7 @@ class Serving:
             requester.bucket.set_rate(self._limit_of(peer), now)
 
 
-def _refer(requester: Requester, wanted: Wanted, spent: list[int], others: list[PeerId]) -> Out:
+def _refer(requester: Requester, wanted: QueuedChunk, spent: list[int], others: list[PeerId]) -> Out:
     """Redirect the requester to `others` for the chunks in `spent`, and remove them from its queue."""
     requests, queue = {wanted.request: None}, []
     for queued in requester.queue:

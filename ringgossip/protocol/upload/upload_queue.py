@@ -14,8 +14,9 @@ All requesters share one order:
 
 To prevent starvation, requests that were passed over for `starving` seconds get up to a ninth of the bytes.
 
-The urgency is `Wanted.level`. Within one requester's queue, chunks of the same level are sorted by the `rank`
-of their artifact's kind, and then by the `priority` of their request. `Wanted.order` combines these three.
+The urgency is `QueuedChunk.level`. Within one requester's queue, chunks of the same level are sorted by the
+`rank` of their artifact's kind, and then by the `priority` of their request. `QueuedChunk.order` combines
+these three.
 
 A *run* is several adjacent chunks of one request that are sent as one body, to save system calls
 (`content/runs.py`).
@@ -53,7 +54,7 @@ _MAX_PAUSE = 10.0  # seconds between two chunks, after which an upload is no lon
 
 
 @dataclass(slots=True)
-class Wanted:
+class QueuedChunk:
     """A requested chunk that is not granted yet."""
 
     request: int
@@ -94,7 +95,7 @@ class Wanted:
         return share_of(PRIORITIES[self.priority])
 
 
-def order_of(wanted: Wanted) -> int:
+def order_of(wanted: QueuedChunk) -> int:
     """Return the order, for sorted insertion."""
     return wanted.order
 
@@ -106,10 +107,10 @@ class Requester:
     peer: PeerId
     pages: TokenBucket  # limits the bytes of manifest pages (lists of chunk hashes) that it may request
     bucket: TokenBucket  # its bandwidth limit
-    queue: list[Wanted] = field(default_factory=list)
+    queue: list[QueuedChunk] = field(default_factory=list)
     # Chunks being sent to this peer: (request number, chunk index) -> (length in bytes, content root).
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
-    runs: dict[tuple[int, int], list[Wanted]] = field(default_factory=dict)  # the runs among `granted`
+    runs: dict[tuple[int, int], list[QueuedChunk]] = field(default_factory=dict)  # the runs among `granted`
     granted_bytes: int = 0
     virtual_time: float = 0.0  # bytes granted, divided by their weight; the lowest goes next
     served_at: dict[int, float] = field(default_factory=dict)  # by level, of its last chunk in a regular turn
@@ -159,7 +160,7 @@ class UploadQueue:
 
     def take(
         self, ready: Sequence[Requester], now: float, rtt: float = 0.0
-    ) -> tuple[Requester, Wanted] | None:
+    ) -> tuple[Requester, QueuedChunk] | None:
         """Return the next requester and its chunk, removed from its queue; None if none may go now.
 
         `rtt` is the round-trip time of a long link that the chunks in flight are on.
@@ -182,13 +183,13 @@ class UploadQueue:
             return None
         return requester, requester.queue.pop(position)
 
-    def take_followers(self, requester: Requester, first: Wanted, limit: int) -> list[Wanted]:
+    def take_followers(self, requester: Requester, first: QueuedChunk, limit: int) -> list[QueuedChunk]:
         """Remove and return up to `limit` queued chunks that form a run with the chunk just taken."""
         if self._bytes_sent_ahead.get(first.level):
             return []  # A starved request has earned only one chunk.
         queue, sent = requester.queue, self._sent.get(first.root)
 
-        def follows(wanted: Wanted, distance: int) -> bool:
+        def follows(wanted: QueuedChunk, distance: int) -> bool:
             if (wanted.index, wanted.request, wanted.root) != (
                 first.index + distance,
                 first.request,
@@ -199,7 +200,7 @@ class UploadQueue:
             return is_as_rare and wanted.may_join_run
 
         start = next((at for at, wanted in enumerate(queue[:_LOOKAHEAD]) if follows(wanted, 1)), len(queue))
-        followers: list[Wanted] = []
+        followers: list[QueuedChunk] = []
         for wanted in queue[start : start + limit]:
             if not follows(wanted, len(followers) + 1):
                 break
@@ -249,10 +250,10 @@ class UploadQueue:
                 break
         return best, position
 
-    def _cost(self, requester: Requester, wanted: Wanted) -> float:
+    def _cost(self, requester: Requester, wanted: QueuedChunk) -> float:
         return wanted.length / (wanted.priority_weight * self._weight_of(requester.peer))
 
-    def _rarest(self, queue: Sequence[Wanted]) -> tuple[int, int]:
+    def _rarest(self, queue: Sequence[QueuedChunk]) -> tuple[int, int]:
         """Return the send count and queue position of the least-sent chunk near the head of the queue.
 
         Only chunks with the same content and order as the first are considered.
@@ -273,7 +274,7 @@ class UploadQueue:
     def granted(
         self,
         requester: Requester,
-        run: Sequence[Wanted],
+        run: Sequence[QueuedChunk],
         chunks: int | None,
         now: float,
         compression_ratio: float = 1.0,

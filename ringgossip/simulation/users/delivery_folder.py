@@ -11,7 +11,7 @@ from ringgossip.content.record import Record
 from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
 from ringgossip.protocol.catalog.choice import Slot, WhenMissing
-from ringgossip.protocol.catalog.delivered import Content, Entries, Entry, may_append
+from ringgossip.protocol.catalog.delivered import Content, DeliveredPath, Entries, may_append
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import EPOCH, VERB
@@ -24,7 +24,7 @@ from ringgossip.simulation.world import World
 class _Turn(NamedTuple):
     slot: Slot
     rule: DeliverRule
-    before: Entry | None
+    before: DeliveredPath | None
     place: PutVersion | None
 
 
@@ -114,7 +114,7 @@ class DeliveryFolder:
 
     def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: PutVersion) -> None:
         record, present = place.record, self.files.get(slot)
-        before = entries.get(slot.path, Entry(record.key))
+        before = entries.get(slot.path, DeliveredPath(record.key))
         placed = Content(record.root.hex(), target="/replica" if place.link else "")
         if record != present or place.link != before.is_link:
             entries.put(slot.path, before.after_delivery(record, placed, Signature(record.size, 0, 0, 0)))

@@ -9,7 +9,7 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.saves import SavedFile
-from ringgossip.folders.mirror.save import Batch
+from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling
@@ -57,7 +57,7 @@ class MirroredSaves:
         settling.held, settling.logs = self.saves.held, self.saves.logs
         return [file for batch in batches for file in self._attempt(batch, now)]
 
-    def _attempt(self, batch: Batch, now: float) -> list[Found]:
+    def _attempt(self, batch: SaveBatch, now: float) -> list[Found]:
         settling, is_save = self._settling, len(batch.names) > 1 or bool(batch.earlier)
         if any(self._user.is_publishing((self._kind, name)) for name in batch.names):
             return []  # A command has its turn. The next scan finds the batch due again.
@@ -89,7 +89,7 @@ class MirroredSaves:
             )
         return found
 
-    def _statements(self, batch: Batch) -> Mapping[str, Statement]:
+    def _statements(self, batch: SaveBatch) -> Mapping[str, Statement]:
         statements, files = SaveStatements(self._core, self._kind), {n: self._file(n) for n in batch.names}
         may_be_older = {
             name

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.labels import labelled_entries
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
@@ -30,7 +30,7 @@ def name_ledger(folder: Path, data: Path) -> bool:
     return False
 
 
-def adopt(folder: Path, data: Path, ledger: Ledger, retired: Iterable[Mapping[str, Entry]]) -> bool:
+def adopt(folder: Path, data: Path, ledger: Ledger, retired: Iterable[Mapping[str, DeliveredPath]]) -> bool:
     """Fill an empty ledger from one that this folder had before, or else from the labels of its files.
 
     Return whether the folder may have deliveries without labels: 0.5.0 named its ledger, but set none.
@@ -57,18 +57,18 @@ def _named_ledger(folder: Path) -> Path | None:
     return None
 
 
-def _stored_ledgers(data: Path, named: Path | None) -> Iterator[Mapping[str, Entry]]:
+def _stored_ledgers(data: Path, named: Path | None) -> Iterator[Mapping[str, DeliveredPath]]:
     yield from map(read_entries, data.glob(f"{LEDGERS}/*.db"))
     for file in filter(None, (*data.glob(f"{LEDGERS}.before/*.db"), named)):
         yield _unnumbered(read_entries(file))
 
 
-def _unnumbered(entries: Mapping[str, Entry]) -> dict[str, Entry]:
+def _unnumbered(entries: Mapping[str, DeliveredPath]) -> dict[str, DeliveredPath]:
     """The entries may be of another cluster, whose version numbers mean nothing in this one."""
     return {path: entry._replace(sequence=0, stamp=-1) for path, entry in entries.items()}
 
 
-def _describes(entries: Mapping[str, Entry], folder: Path) -> bool:
+def _describes(entries: Mapping[str, DeliveredPath], folder: Path) -> bool:
     """Return whether one of these deliveries is in the folder, judging by its size and mtime."""
     for path, entry in list(entries.items()):
         if entry.contents and entry.signature:

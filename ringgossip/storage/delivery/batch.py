@@ -9,17 +9,17 @@ from typing import NamedTuple
 from ringgossip._base.disks import threshold
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.delivered import Content, Entry
+from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
 from ringgossip.storage.delivery.adoption import ledger_file, name_ledger
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.labels import labelled_entry, put_label
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.new_folders import NewFolders
 from ringgossip.storage.delivery.order import RACED, Order, Unsettled
-from ringgossip.storage.delivery.ownership import Found, Ownership, has_commits
+from ringgossip.storage.delivery.ownership import Ownership, PathContent, has_commits
 from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.rounds import Rounds
-from ringgossip.storage.delivery.staging import Lane, Staging
+from ringgossip.storage.delivery.staging import Staging, StagingPaths
 from ringgossip.storage.delivery.swapping import back_up, swap_in
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import Signature, Steps, free_bytes, require_inodes
@@ -27,13 +27,13 @@ from ringgossip.storage.store import MIN_FREE_BYTES
 
 
 class DeliveredFile(NamedTuple):
-    """The result of `Batch.place`."""
+    """The result of `DeliveryBatch.place`."""
 
     signature: Signature | None
     unsynced: Sequence[Path] = ()  # the folders whose entries have changed
 
 
-class Batch:
+class DeliveryBatch:
     """What the deliveries of one batch share. Methods block, and raise `OSError` or `OperationFailed`."""
 
     def __init__(
@@ -52,7 +52,7 @@ class Batch:
         self._ownership = ownership
         self._staging = staging
         self._recovery = recovery
-        self._taken: dict[str, Lane] = {}  # by the order's path
+        self._taken: dict[str, StagingPaths] = {}  # by the order's path
         self.rounds = Rounds(folder, ledger)
         self.new_folders = NewFolders(folder)
         self.backed_up: list[str] = []  # the paths at which a user's file has made way
@@ -73,7 +73,7 @@ class Batch:
                 self._recovery.is_clean = False
             raise
 
-    def lane(self, order: Order) -> Lane:
+    def lane(self, order: Order) -> StagingPaths:
         """Return the order's staging paths, which are empty at first."""
         if not self._taken:
             self._recovery.recover_all()
@@ -97,16 +97,23 @@ class Batch:
         if size + self._reserve() > free_bytes(self._folder):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def label(self, file: Path | int, path: str, entry: Entry) -> None:
+    def label(self, file: Path | int, path: str, entry: DeliveredPath) -> None:
         """Label what is about to be the entry of `path`."""
         put_label(file, ledger_file(self._folder, self._data), path, entry)
 
-    def labelled(self, path: str) -> Entry | None:
+    def labelled(self, path: str) -> DeliveredPath | None:
         """Return the delivery that the label of `path` names."""
         return labelled_entry(self._folder, path, ledger_file(self._folder, self._data))
 
     def place(
-        self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool, is_lines: bool = False
+        self,
+        lane: StagingPaths,
+        path: str,
+        found: PathContent,
+        new: Content,
+        *,
+        is_database: bool,
+        is_lines: bool = False,
     ) -> DeliveredFile:
         """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""
         target = self._folder / path
@@ -140,7 +147,7 @@ class Batch:
         return DeliveredFile(_after_rename(staged, signature_at(target, new.files)), unsynced)
 
     def conclude(
-        self, order: Order, path: str, entry: Entry, found: Found, placed: DeliveredFile
+        self, order: Order, path: str, entry: DeliveredPath, found: PathContent, placed: DeliveredFile
     ) -> Steps[None]:
         """Make a placement durable, store the final entry, and delete what was replaced."""
         entry = entry._replace(signature=placed.signature)

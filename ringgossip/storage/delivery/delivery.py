@@ -25,10 +25,10 @@ from ringgossip.content.order import is_older, numbers
 from ringgossip.content.saves import is_committed
 from ringgossip.content.steps import numbered_folders
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, may_append
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, DeliveredPath, may_append
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.storage.delivery.appending import Chunks, append
-from ringgossip.storage.delivery.batch import Batch, DeliveredFile
+from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
 from ringgossip.storage.delivery.contents import (
     begins_with,
     copy_file,
@@ -40,10 +40,10 @@ from ringgossip.storage.delivery.labels import entry_of_copied_link
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.old_copies import OLD_COPY_SECONDS, is_old_copy, remove_earlier_backup
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, SourceChanged, Unsettled
-from ringgossip.storage.delivery.ownership import Found, Ownership, occupied
+from ringgossip.storage.delivery.ownership import Ownership, PathContent, occupied
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
-from ringgossip.storage.delivery.staging import Lane
+from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.delivery.swapping import is_open_for_writing
 from ringgossip.storage.delivery.takings import ConsumedPaths
 from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
@@ -62,7 +62,7 @@ class Delivery:
         self,
         *,
         order: Order,
-        batch: Batch,
+        batch: DeliveryBatch,
         folder: Path,
         ledger: Ledger,
         ownership: Ownership,
@@ -83,7 +83,7 @@ class Delivery:
         self._record = order.source.record
         self._content = Content.of(self._record, order.source.header)  # of a copy of this version
         self._listing: Listing | None = None  # of a folder that is copied
-        self._before = Entry(self._record.key)  # the path's entry before this delivery
+        self._before = DeliveredPath(self._record.key)  # the path's entry before this delivery
 
     def run(self) -> Steps[bool]:
         """Make the path and its sidecars hold what the order says; return whether that changed anything."""
@@ -156,7 +156,7 @@ class Delivery:
         """Return whether our link was replaced. A restored ledger may predate the last delivery."""
         return self._before.is_link and self._ownership.inspect(self._path).users is not None
 
-    def _require_not_just_taken(self, found: Found) -> None:
+    def _require_not_just_taken(self, found: PathContent) -> None:
         """Raise `Unsettled` if a program took the last delivery after this one was decided."""
         if found.ours in self._before.contents:
             return
@@ -167,7 +167,7 @@ class Delivery:
         if is_news:
             raise Unsettled(RACED)
 
-    def _require_no_lines_lost(self, found: Found) -> None:
+    def _require_no_lines_lost(self, found: PathContent) -> None:
         """Raise `Unsettled` if this is another author's log, and only the beginning of the delivered one."""
         record = self._record
         file = self._folder / self._path
@@ -181,7 +181,7 @@ class Delivery:
     def _is_this_version(self, users: Signature) -> bool:
         if self._is_link_to_model():
             return self._may_keep_link() and self._ownership.has_behind_link(self._path, self._content)
-        is_watched = self._before == Entry.of(self._record)._replace(signature=users)
+        is_watched = self._before == DeliveredPath.of(self._record)._replace(signature=users)
         return is_watched or self._ownership.has(self._path, users, self._content)
 
     def _is_link_to_model(self) -> bool:
@@ -241,19 +241,19 @@ class Delivery:
         )
         return "" if is_delivered or self._batch.labelled(self._path) else why
 
-    def _take_from_user(self, users: Signature) -> Found:
+    def _take_from_user(self, users: Signature) -> PathContent:
         """Raise `Blocked` unless the user's file may become a backup."""
         order = self._order
         if self._is_left_by_reader(users):
-            return Found(users, Content.of_bytes(b""))
+            return PathContent(users, Content.of_bytes(b""))
         if self._is_old_copy(users):
             if lines := order.lines and order.lines():
                 remove_earlier_backup(self._folder / self._path, lines)
-            return Found(users, is_superseded=True)
+            return PathContent(users, is_superseded=True)
         if self._is_link_to_model() and not order.mirrored and self._may_keep_link():
             self._require_link_is_wrong(users)
         if self._is_copy_of_earlier_model(users):
-            return Found(users, is_superseded=True)
+            return PathContent(users, is_superseded=True)
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
             has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
@@ -261,9 +261,9 @@ class Delivery:
                 is_saved_again = self._ownership.was_replaced(self._path, order.published)
                 if is_saved_again and self._ownership.rest_seconds(self._path, users) < order.grace:
                     raise Unsettled("it may be a new save")
-                return Found(users, is_superseded=True)
+                return PathContent(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new, self._why_newer())
-        return Found(users)
+        return PathContent(users)
 
     def _is_copy_of_earlier_model(self, users: Signature) -> bool:
         """Return whether the user's file once was a delivery, or stood in for one, and is unchanged since.
@@ -281,7 +281,7 @@ class Delivery:
         file = self._folder / self._path
         return has_stood_in and not (file.is_dir() or file.is_symlink())
 
-    def _is_later(self, label: Entry) -> bool:
+    def _is_later(self, label: DeliveredPath) -> bool:
         """Return whether a labelled delivery is ahead of us, because the data folder has gone back."""
         return is_older(self._before, label) and is_older(self._record, label)
 
@@ -311,7 +311,7 @@ class Delivery:
 
     # --- replacing --------------------------------------------------------------------------------
 
-    def _bring_up_to_date(self, found: Found) -> Steps[bool]:
+    def _bring_up_to_date(self, found: PathContent) -> Steps[bool]:
         after = self._before.after_delivery(self._record, self._wanted, found.signature)
         # A marker has the same content in every version, so its target counts too.
         changes = found.ours != self._wanted or self._before.target != after.target
@@ -328,7 +328,7 @@ class Delivery:
         yield from self._batch.conclude(self._order, self._path, after, found, placed)
         return changes
 
-    def _without_backup(self, found: Found) -> Found:
+    def _without_backup(self, found: PathContent) -> PathContent:
         """Treat the user's file as ours, if it is a published save that the store now holds on its own."""
         order, file = self._order, self._folder / self._path
         if not (found.users and order.published and order.keep_in_store) or file.is_symlink():
@@ -342,7 +342,7 @@ class Delivery:
         self._sidecars.in_store = sidecars
         return found._replace(ours=content)
 
-    def _intent(self, found: Found) -> Entry:
+    def _intent(self, found: PathContent) -> DeliveredPath:
         """Return the entry for step 2."""
         contents = found.until_replaced_by(self._wanted)
         intent = self._before._replace(
@@ -352,18 +352,22 @@ class Delivery:
             return intent._replace(displaced=found.signature.inode)
         return intent
 
-    def _keep_link(self, found: Found, outdated: Sequence[str]) -> Steps[None]:
+    def _keep_link(self, found: PathContent, outdated: Sequence[str]) -> Steps[None]:
         """Take steps 2 and 3 for a version to which the delivered link already leads."""
         yield from self._batch.rounds.commit([], self._path, self._intent(found), durable=False)
         self._ownership.require_unchanged(self._path, found)
         self._sidecars.vacate(outdated, found.is_superseded)
 
-    def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[DeliveredFile]:
+    def _replace(
+        self, found: PathContent, outdated: Sequence[str], lane: StagingPaths
+    ) -> Steps[DeliveredFile]:
         """Take steps 1 to 4."""
         if self._record.is_jsonl and found.signature and is_open_for_writing(self._folder / self._path):
             raise Blocked("a program has it open for writing; let that program use a path of its own")
         unsynced = self._stage(lane.new)
-        self._batch.label(lane.new, self._path, Entry.of(self._record)._replace(contents=(self._wanted,)))
+        self._batch.label(
+            lane.new, self._path, DeliveredPath.of(self._record)._replace(contents=(self._wanted,))
+        )
         intent = self._intent(found)
         if self._order.once:  # After a crash, a staged file with this inode proves that it was not placed.
             unsynced.append(lane.new.parent)
@@ -421,12 +425,12 @@ class Delivery:
 
     # --- appending --------------------------------------------------------------------------------
 
-    def _append_log(self, found: Found) -> bool:
+    def _append_log(self, found: PathContent) -> bool:
         """Extend our file in place to its author's longer version; return False if that is not possible."""
         chunks = self._order.source.chunks
         return chunks is not None and self._may_append(found, chunks) and self._append(found, chunks)
 
-    def _append_lines(self, found: Found) -> bool:
+    def _append_lines(self, found: PathContent) -> bool:
         """Like `_append_log`, for JSON Lines that have a writer, and so must not be replaced.
 
         That may be a loader, which opens its files with "r+b" for `mmap`. If the program does write later, it
@@ -451,7 +455,7 @@ class Delivery:
                 return is_continued and self._append(found, chunks)
         raise SourceChanged(self._record, order.source.path)
 
-    def _append(self, found: Found, chunks: Chunks) -> bool:
+    def _append(self, found: PathContent, chunks: Chunks) -> bool:
         assert found.signature is not None
         try:
             fd = os.open(self._folder / self._path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -468,7 +472,7 @@ class Delivery:
             os.close(fd)
         return True
 
-    def _may_append(self, found: Found, chunks: Chunks) -> bool:
+    def _may_append(self, found: PathContent, chunks: Chunks) -> bool:
         if self._order.link or not may_append(self._before, self._record, self._order.once):
             return False
         if found.ours is None:
@@ -485,7 +489,7 @@ class Delivery:
             raise Unsettled(RACED)
         append(fd, chunks, signature.size, is_lines=self._record.is_jsonl)
         set_mtime(fd, self._record.attrs.modified_ns)
-        after = Entry.of(self._record)._replace(contents=(new,), run_due=self._order.run)
+        after = DeliveredPath.of(self._record)._replace(contents=(new,), run_due=self._order.run)
         self._batch.label(fd, self._path, after)
         sync_file(fd)
         written = Signature.of(os.fstat(fd))

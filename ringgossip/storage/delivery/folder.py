@@ -11,10 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from ringgossip._base.log import log
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.adoption import adopt, ledger_file
 from ringgossip.storage.delivery.backup_files import BackupFiles
-from ringgossip.storage.delivery.batch import Batch
+from ringgossip.storage.delivery.batch import DeliveryBatch
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.delivery import Delivery
 from ringgossip.storage.delivery.labels import MissingLabels
@@ -75,7 +75,7 @@ class DeliveryFolder:
         self.note_deleted = self._consumed.note_deleted
         self.leave = self._consumed.leave
 
-    def adopt(self, retired: Iterable[Mapping[str, Entry]]) -> None:
+    def adopt(self, retired: Iterable[Mapping[str, DeliveredPath]]) -> None:
         """Fill an empty ledger from the one that this folder had at another path, or in another cluster.
 
         `retired` has the ledgers that a reload has left open without a rule.
@@ -93,7 +93,7 @@ class DeliveryFolder:
         with contextlib.suppress(OSError):  # The deliveries report an unusable folder.
             if any(order.link for order in orders) and not self._staging.follows_links():
                 orders = [replace(order, link=False) for order in orders]
-        batch = Batch(
+        batch = DeliveryBatch(
             folder=self.folder,
             data=self._data,
             ledger=self.ledger,
@@ -127,7 +127,7 @@ class DeliveryFolder:
             for needed in (sum(size for size, _ in failed), *refused):
                 self._request_room(needed)
 
-    def _delivery(self, order: Order, batch: Batch) -> Delivery:
+    def _delivery(self, order: Order, batch: DeliveryBatch) -> Delivery:
         return Delivery(
             order=order,
             batch=batch,
@@ -176,7 +176,7 @@ class DeliveryFolder:
         if (entry := self.ledger.entries.get(path)) is not None:
             self.ledger.put(path, entry._replace(run_due=True))
 
-    def command_ran(self, path: str, entry: Entry) -> None:
+    def command_ran(self, path: str, entry: DeliveredPath) -> None:
         """Clear `run_due`, unless the path was delivered again while the command for `entry` ran."""
         if self.ledger.entries.get(path) is entry:
             self.ledger.put(path, entry._replace(run_due=False))

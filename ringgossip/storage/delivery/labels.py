@@ -24,7 +24,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
 from ringgossip.folders.delivery.replaced import first_path
 from ringgossip.kinds import is_kind_name
-from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, DeliveredPath
 from ringgossip.storage.delivery.contents import signature_at, write_file
 from ringgossip.storage.delivery.ledger import Ledger, parse_entry
 from ringgossip.storage.holdings.links import current_path, key_of_link
@@ -36,7 +36,7 @@ _UNREADABLE: Final = (OSError, AttributeError, zlib.error, TypeError, ValueError
 _MAX_BYTES: Final = 3072  # ext4 has 4 KiB for all attributes of a file
 
 
-def put_label(file: Path | int, ledger: Path, path: str, entry: Entry) -> bool:
+def put_label(file: Path | int, ledger: Path, path: str, entry: DeliveredPath) -> bool:
     """Label what holds the only content of `entry`, which changes its ctime; return whether that worked."""
     [content] = entry.contents
     if content.target:
@@ -50,12 +50,12 @@ def put_label(file: Path | int, ledger: Path, path: str, entry: Entry) -> bool:
     return False
 
 
-def _packed(ledger: Path, path: str, entry: Entry) -> bytes:
+def _packed(ledger: Path, path: str, entry: DeliveredPath) -> bytes:
     """Programs copy and move attributes with their file, so a label names its ledger and its path."""
     return zlib.compress(json.dumps([ledger.stem, path, _as_claim(entry)]).encode())
 
 
-def _as_claim(entry: Entry) -> Entry:
+def _as_claim(entry: DeliveredPath) -> DeliveredPath:
     return entry._replace(signature=UNVERIFIED, run_due=False, taken=(), prefixes=())
 
 
@@ -66,7 +66,7 @@ class MissingLabels:
         self._folder = folder
         self._ledger = ledger
         self._ledger_file = ledger_file
-        self._listed: dict[str, Entry] = {}  # what the hidden file has
+        self._listed: dict[str, DeliveredPath] = {}  # what the hidden file has
         self._has_warned = False
 
     def add(self, paths: Iterable[str]) -> None:
@@ -88,7 +88,7 @@ class MissingLabels:
             return _entry_of_label(self._folder / path, path, [self._ledger_file]) is not None
         return False
 
-    def _label(self, path: str, entry: Entry) -> "_Outcome":
+    def _label(self, path: str, entry: DeliveredPath) -> "_Outcome":
         file = self._folder / path
         files = entry.contents[0].files
         before = signature_at(file, files)
@@ -101,7 +101,7 @@ class MissingLabels:
             self._ledger.put(path, entry._replace(signature=after))  # This saves hashing it again.
         return _Outcome.LABELLED
 
-    def _write_list(self, listed: dict[str, Entry]) -> None:
+    def _write_list(self, listed: dict[str, DeliveredPath]) -> None:
         new = self._folder / f"{_LIST}.tmp"
         try:
             new.unlink(missing_ok=True)
@@ -125,7 +125,7 @@ class _Outcome(Enum):
 # --- reading --------------------------------------------------------------------------------------
 
 
-def labelled_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry]:
+def labelled_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, DeliveredPath]:
     """Return the entries of what was delivered below `folder` for one of these ledgers. Blocks."""
     listed = _listed_entries(folder, ledgers)
     entries = {}
@@ -145,7 +145,7 @@ def labelled_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry
     return entries
 
 
-def _listed_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry]:
+def _listed_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, DeliveredPath]:
     with contextlib.suppress(*_UNREADABLE):
         stem, rows = json.loads((folder / _LIST).read_bytes())
         if any(ledger.stem == stem for ledger in ledgers):  # Else the user has copied the folder.
@@ -153,20 +153,20 @@ def _listed_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry]
     return {}
 
 
-def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> Entry | None:
+def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> DeliveredPath | None:
     stem, delivered_as, fields = json.loads(zlib.decompress(os.getxattr(file, _XATTR)))
     is_in_place = delivered_as == path and any(ledger.stem == stem for ledger in ledgers)
     return parse_entry(json.dumps(fields)) if is_in_place else None
 
 
-def labelled_entry(folder: Path, path: str, ledger: Path) -> Entry | None:
+def labelled_entry(folder: Path, path: str, ledger: Path) -> DeliveredPath | None:
     """Return what its label says was once delivered to `path`. Blocks."""
     with contextlib.suppress(*_UNREADABLE):
         return _entry_of_label(folder / path, path, [ledger])
     return None
 
 
-def entry_of_copied_link(folder: Path, path: str, key: ArtifactKey, source: Path) -> Entry | None:
+def entry_of_copied_link(folder: Path, path: str, key: ArtifactKey, source: Path) -> DeliveredPath | None:
     """Return an entry for a delivered link that has come here without its ledger, as by `rsync -a`.
 
     It must lead to `source`, or nowhere: a link into another data folder may belong to another peer.
@@ -178,14 +178,14 @@ def entry_of_copied_link(folder: Path, path: str, key: ArtifactKey, source: Path
     is_to_replica = str(target).endswith((f"/replicas/{key.text}", str(current_path(Path("/"), key))))
     if not is_to_replica or (target != source and exists(link)):
         return None
-    return Entry(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
+    return DeliveredPath(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
 
 
-def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | None:
+def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> DeliveredPath | None:
     target = link.readlink()
     for ledger in ledgers:
         if (key := key_of_link(ledger.parent.parent, target, path)) is not None:
-            return Entry(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
+            return DeliveredPath(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
         replicas = ledger.parent.parent / "replicas"
         if not target.is_relative_to(replicas):
             continue
@@ -197,5 +197,7 @@ def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | 
         for name, delivered_as in named:
             if delivered_as in (name.removesuffix("/"), f"{origin}/{name.removesuffix('/')}"):
                 content = Content(target=str(target))
-                return Entry(ArtifactKey(kind, origin, name), contents=(content,), signature=UNVERIFIED)
+                return DeliveredPath(
+                    ArtifactKey(kind, origin, name), contents=(content,), signature=UNVERIFIED
+                )
     return None

@@ -18,7 +18,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
-from ringgossip.protocol.catalog.delivered import Content, Entries, Entry
+from ringgossip.protocol.catalog.delivered import Content, DeliveredPath, Entries
 from ringgossip.storage.files.disk import remove
 
 # With exclusive locking, WAL mode needs no shared memory and so works on file servers.
@@ -82,11 +82,11 @@ class Ledger:
             self._has_failed |= isinstance(error, sqlite3.OperationalError)
             raise StoreError(f"{self._file} cannot be written: {error}") from None
 
-    def put(self, path: str, entry: Entry, *, durable: bool = False) -> None:
+    def put(self, path: str, entry: DeliveredPath, *, durable: bool = False) -> None:
         """Store an entry. Unless `durable`, it survives a killed process but maybe not a power failure."""
         self.put_all({path: entry}, durable=durable)
 
-    def put_all(self, entries: Mapping[str, Entry], *, durable: bool = False) -> None:
+    def put_all(self, entries: Mapping[str, DeliveredPath], *, durable: bool = False) -> None:
         """Like `put`, for several entries in one transaction."""
         changed = {path: entry for path, entry in entries.items() if self.entries.get(path) != entry}
         if changed:
@@ -124,7 +124,7 @@ class Ledger:
         self._database.close()
 
 
-def read_entries(file: Path) -> dict[str, Entry]:
+def read_entries(file: Path) -> dict[str, DeliveredPath]:
     """Return the entries of another ledger; none if it is in use, missing or damaged."""
     uri = f"{file.absolute().as_uri()}?mode=rw"
     try:
@@ -134,16 +134,16 @@ def read_entries(file: Path) -> dict[str, Entry]:
         return {}
 
 
-def _as_stored(path: str, entry: Entry) -> Entry:
+def _as_stored(path: str, entry: DeliveredPath) -> DeliveredPath:
     """Store a listed checksum file under its own name. As a sidecar, it would block that name in 0.5.0."""
     if not entry.listed_beside:
         return entry
     return entry._replace(key=entry.key._replace(name=entry.key.name + Path(path).suffix), subject="")
 
 
-def parse_entry(text: str) -> Entry:
+def parse_entry(text: str) -> DeliveredPath:
     """Read an entry of any release: earlier ones have fewer fields, and later ones may have more."""
-    entry = Entry(*json.loads(text)[: len(Entry._fields)])
+    entry = DeliveredPath(*json.loads(text)[: len(DeliveredPath._fields)])
     rows: Sequence[Any] = entry.contents
     contents = [Content(*row[: len(Content._fields)]) for row in rows]
     key = ArtifactKey(*entry.key)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ringgossip.storage.delivery.contents import signature_at
-from ringgossip.storage.delivery.staging import Lane
+from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.files.disk import Signature, rename_if_free
 from ringgossip.storage.files.folders import remove_all
 
@@ -22,7 +22,7 @@ class Moved(NamedTuple):
 
 
 class _Member(NamedTuple):
-    lane: Lane
+    lane: StagingPaths
     missing: list[str]
 
 
@@ -35,7 +35,7 @@ class NewFolders:
         self._tops: dict[str, str] = {}
         self._moved: dict[str, Moved] = {}
 
-    def add(self, path: str, lane: Lane, missing: list[str]) -> None:
+    def add(self, path: str, lane: StagingPaths, missing: list[str]) -> None:
         """Note a file that is ready to be placed, and the folders that it lacks."""
         if missing:
             self._tops[path] = missing[0]

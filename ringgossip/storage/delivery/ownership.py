@@ -20,7 +20,7 @@ from ringgossip._base.paths import exists, is_dir
 from ringgossip.content.order import is_older
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
-from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, Files
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, DeliveredPath, Files
 from ringgossip.protocol.catalog.rollback import is_rollback, saved_root
 from ringgossip.storage.delivery.contents import has_content, is_partly_deleted, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
@@ -34,7 +34,7 @@ _WAL_REPORT_SECONDS: Final = 600.0
 _MAX_IN_WAL_MODE: Final = 100
 
 
-class Found(NamedTuple):
+class PathContent(NamedTuple):
     """What is at a path."""
 
     signature: Signature | None  # None if nothing is there
@@ -77,37 +77,39 @@ class Ownership:
         self.witnessed: dict[str, int] = {}  # mirrored paths seen since the start, with the folder's inode
         self._in_wal_mode: dict[str, float] = {}  # copies of databases, and when such a one was replaced
 
-    def inspect(self, path: str) -> Found:
+    def inspect(self, path: str) -> PathContent:
         """Return what is at `path`. It is hashed only if its signature has changed."""
         entry = self._ledger.entries.get(path)
         target = self._folder / path
         if entry is None:
-            return Found(signature_at(target))
+            return PathContent(signature_at(target))
         if any(content.header for content in entry.contents) and has_commits(target):
-            return Found(signature_at(target))  # The user's rows are in the WAL.
+            return PathContent(signature_at(target))  # The user's rows are in the WAL.
         if entry.signature and entry.contents:
             delivered = entry.contents[-1]
             if signature_at(target, delivered.files) == entry.signature:
-                return Found(entry.signature, delivered)
+                return PathContent(entry.signature, delivered)
         signature = signature_at(target)
-        return Found(None) if signature is None else self._recognise(path, signature, entry)
+        return PathContent(None) if signature is None else self._recognise(path, signature, entry)
 
-    def _recognise(self, path: str, signature: Signature, entry: Entry) -> Found:
+    def _recognise(self, path: str, signature: Signature, entry: DeliveredPath) -> PathContent:
         target = self._folder / path
         # The largest goes first, because one version of a folder may contain the other.
         for content in sorted(entry.contents, key=lambda content: -len(content.files or ())):
             of_ours = signature_at(target, content.files) if content.files else signature
             if self.has(path, signature, content):
-                return Found(of_ours, content)
+                return PathContent(of_ours, content)
             if (
                 content.files
                 and entry.signature
                 and is_partly_deleted(target, content.files, entry.signature)
             ):
-                return Found(of_ours, content._replace(root=""))
+                return PathContent(of_ours, content._replace(root=""))
         if signature == entry.additions:
-            return Found(signature, Content(files=()))  # a removed folder, with what programs added to it
-        return Found(signature)
+            return PathContent(
+                signature, Content(files=())
+            )  # a removed folder, with what programs added to it
+        return PathContent(signature)
 
     def has(self, path: str, signature: Signature, content: Content) -> bool:
         """Return whether `path` has this content. The answer is cached while the signature lasts."""
@@ -288,7 +290,7 @@ class Ownership:
                 return parents[depth:]
         return []
 
-    def require_unchanged(self, path: str, found: Found) -> list[str]:
+    def require_unchanged(self, path: str, found: PathContent) -> list[str]:
         """Raise `Blocked` unless `path` is still as it was found; return its missing parents."""
         missing = self.require_own_parents(path)
         if signature_at(self._folder / path, found.files) != found.signature:
@@ -302,7 +304,7 @@ def _parents(path: str) -> list[str]:
     return ["/".join(parts[:end]) for end in range(1, len(parts))]
 
 
-def occupied(entry: Entry) -> str:
+def occupied(entry: DeliveredPath) -> str:
     """Return the message for a path that belongs to another artifact."""
     what = f"a sidecar of {entry.key.text}" if entry.subject else entry.key.text
     return f"{what} is delivered under that name; give each rule a folder of its own"

@@ -9,10 +9,10 @@ from itertools import chain
 from pathlib import Path
 
 from ringgossip._base.paths import exists
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.contents import additions, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
-from ringgossip.storage.delivery.staging import Lane, Staging
+from ringgossip.storage.delivery.staging import Staging, StagingPaths
 from ringgossip.storage.delivery.swapping import is_folder, move_into
 from ringgossip.storage.files.disk import Signature, sync_folder
 
@@ -32,7 +32,7 @@ class Recovery:
             self.recover(list(self._ledger.entries), self._staging.used())
             self.is_clean = True
 
-    def recover(self, paths: Iterable[str], lanes: Sequence[Lane]) -> None:
+    def recover(self, paths: Iterable[str], lanes: Sequence[StagingPaths]) -> None:
         """Clear these lanes after a crash or an error. What is still staged was never placed."""
         staged = {lane.new.lstat().st_ino for lane in lanes if os.path.lexists(lane.new)}
         for path in paths:
@@ -54,7 +54,7 @@ class Recovery:
             if Signature.of(aside.lstat()).inode == entry.displaced:
                 self._move_additions(path, entry, aside)
 
-    def _move_additions(self, path: str, entry: Entry, aside: Path) -> None:
+    def _move_additions(self, path: str, entry: DeliveredPath, aside: Path) -> None:
         target = self._folder / path
         moved = [move_into(target, aside, name) for name in additions(aside, entry.contents[0].files or ())]
         for parent in {addition.parent for addition in moved}:
@@ -64,6 +64,6 @@ class Recovery:
             self._ledger.put(path, entry._replace(additions=signature_at(target)))
 
 
-def _has_delivered_file(folder: Path, entry: Entry) -> bool:
+def _has_delivered_file(folder: Path, entry: DeliveredPath) -> bool:
     files = (file for content in entry.contents for file in content.files or () if file.is_file)
     return any(exists(folder / file.path) for file in files)

@@ -6,7 +6,7 @@ from pathlib import Path, PurePosixPath
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.catalog.choice import outranks
-from ringgossip.protocol.catalog.delivered import Content, Entry
+from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked
 from ringgossip.storage.delivery.ownership import Ownership, has_commits, occupied
@@ -86,7 +86,7 @@ class Remover:
             is_deleted = self._delete(path, signature, ours)
         left = self._ledger.entries[path].additions
         if is_deleted and left:
-            self._ledger.put(path, Entry(entry.key, additions=left))
+            self._ledger.put(path, DeliveredPath(entry.key, additions=left))
         else:
             self._ledger.forget(path)
         self._ownership.forget(path)

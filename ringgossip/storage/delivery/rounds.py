@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ringgossip._base.progress import advanced
 from ringgossip.errors import StoreError
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.files.disk import Steps, write_back_in_steps
 from ringgossip.storage.files.group_sync import GroupSync
@@ -22,7 +22,7 @@ from ringgossip.storage.files.group_sync import GroupSync
 class _Member:
     unsynced: Collection[Path]
     path: str
-    entry: Entry
+    entry: DeliveredPath
     durable: bool
     error: OSError | StoreError | None = None
 
@@ -35,7 +35,9 @@ class Rounds:
         self._ledger = ledger
         self._members: list[_Member] = []
 
-    def commit(self, unsynced: Collection[Path], path: str, entry: Entry, *, durable: bool) -> Steps[None]:
+    def commit(
+        self, unsynced: Collection[Path], path: str, entry: DeliveredPath, *, durable: bool
+    ) -> Steps[None]:
         """Sync these files and folders, then store the entry of `path`. Raises `OSError` or `StoreError`."""
         members, member = self._members, _Member(unsynced, path, entry, durable)
         members.append(member)

@@ -7,8 +7,8 @@ from pathlib import Path, PurePosixPath
 
 from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, has_listed_sidecars, unpack
 from ringgossip.errors import ArtifactRefused
-from ringgossip.protocol.catalog.delivered import Content, Entry
-from ringgossip.storage.delivery.batch import Batch, DeliveredFile
+from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
+from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
 from ringgossip.storage.delivery.contents import signature_at, write_file
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged
@@ -25,7 +25,7 @@ class Sidecars:
         self,
         *,
         order: Order,
-        batch: Batch,
+        batch: DeliveryBatch,
         folder: Path,
         ledger: Ledger,
         ownership: Ownership,
@@ -118,7 +118,9 @@ class Sidecars:
     def _adopt(self, path: str, content: Content) -> None:
         """Make a user's sidecar ours, if it has this content."""
         if (users := self._ownership.inspect(path).users) and self._ownership.has(path, users, content):
-            entry = Entry(self._order.source.record.key, contents=(content,), subject=self._order.path)
+            entry = DeliveredPath(
+                self._order.source.record.key, contents=(content,), subject=self._order.path
+            )
             self._ledger.put(path, entry)
 
     def place(self) -> Steps[bool]:
@@ -139,16 +141,18 @@ class Sidecars:
             changed |= yield from self._place_one(path, subject, order.bundle.record.attrs.modified_ns)
         return changed
 
-    def _place_one(self, path: str, subject: Entry, modified_ns: int) -> Steps[bool]:
+    def _place_one(self, path: str, subject: DeliveredPath, modified_ns: int) -> Steps[bool]:
         if not self._is_free(path):
             return False
         order = self._order
         wanted = Content.of_bytes(self._new[path])
         if self._ownership.is_unlabelled_delivery(path, wanted, modified_ns, order):
-            self._ledger.put(path, Entry(subject.key, contents=(wanted,), subject=order.path))
+            self._ledger.put(path, DeliveredPath(subject.key, contents=(wanted,), subject=order.path))
         found = self._ownership.inspect(path)
-        entry = self._ledger.entries.get(path, Entry(subject.key))
-        entry = Entry(subject.key, contents=entry.contents, signature=entry.signature, subject=order.path)
+        entry = self._ledger.entries.get(path, DeliveredPath(subject.key))
+        entry = DeliveredPath(
+            subject.key, contents=entry.contents, signature=entry.signature, subject=order.path
+        )
         is_selected = path.endswith(order.checksums) and not order.once
         if is_selected and order.bundle is not None and has_listed_sidecars(order.bundle.record):
             entry = entry._replace(listed_beside=order.path)

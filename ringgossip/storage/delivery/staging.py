@@ -19,7 +19,7 @@ from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.openers import is_on_local_disk
 
 
-class Lane(NamedTuple):
+class StagingPaths(NamedTuple):
     """The temporary paths of one delivery."""
 
     new: Path  # what is about to be delivered
@@ -31,12 +31,12 @@ class Lane(NamedTuple):
         remove_all(self.old)
 
 
-def _lane(first: Path, number: int) -> Lane:
+def _lane(first: Path, number: int) -> StagingPaths:
     path = first.with_suffix(f".{number}.tmp") if number else first
-    return Lane(path, path.with_suffix(".old"))
+    return StagingPaths(path, path.with_suffix(".old"))
 
 
-def _used_lanes(first: Path) -> list[Lane]:
+def _used_lanes(first: Path) -> list[StagingPaths]:
     is_lane = re.compile(rf"{re.escape(first.stem)}(?:\.([0-9]+))?\.(?:tmp|old)").fullmatch
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
         matches = filter(None, (is_lane(entry.name) for entry in os.scandir(first.parent)))
@@ -55,7 +55,7 @@ class Staging:
         self._first = self._inside
         self._follows_links: bool | None = None
 
-    def lane(self, number: int) -> Lane:
+    def lane(self, number: int) -> StagingPaths:
         """Return the staging paths of a batch's delivery with this number."""
         return _lane(self._first, number)
 
@@ -114,6 +114,6 @@ class Staging:
             return False
         return True
 
-    def used(self) -> list[Lane]:
+    def used(self) -> list[StagingPaths]:
         """Return the lanes that hold something, perhaps from an earlier process."""
         return _used_lanes(self._outside) + _used_lanes(self._inside)

@@ -12,7 +12,7 @@ from typing import Final
 from ringgossip._base.log import log
 from ringgossip.protocol.catalog.delivered import Files
 from ringgossip.storage.delivery.contents import signature_at
-from ringgossip.storage.delivery.staging import Lane
+from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.files.disk import Signature, exchange, rename_if_free
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.openers import has_writer
@@ -22,7 +22,7 @@ _MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a bac
 
 
 def swap_in(
-    lane: Lane,
+    lane: StagingPaths,
     target: Path,
     old: Signature | None,
     new: Signature | None,

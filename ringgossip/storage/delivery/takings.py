@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ringgossip._base.paths import exists
 from ringgossip.content.record import Record
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.ownership import Ownership
@@ -54,8 +54,8 @@ class ConsumedPaths:
 
     def leave(self, path: str, record: Record, once: bool) -> None:
         """Remember that the user's own file at `path` is this version. It is watched, but is not ours."""
-        before = self._ledger.entries.get(path, Entry(record.key))
-        entry = Entry.of(record)
+        before = self._ledger.entries.get(path, DeliveredPath(record.key))
+        entry = DeliveredPath.of(record)
         if not before.is_of(record.kind, record.name):
             return
         if once:

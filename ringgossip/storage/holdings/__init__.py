@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from ringgossip.content.record import Record
-from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.copies import LocalCopies
 from ringgossip.storage.holdings.damage import Damage
 from ringgossip.storage.holdings.reader import Reader
 from ringgossip.storage.holdings.table import StoredFiles
@@ -27,7 +27,7 @@ class Holdings:
         on_lost: Callable[[Record, str], None],
     ) -> None:
         self.table = StoredFiles()
-        self.copies = Copies(table=self.table, layout=layout, index=index, on_problem=on_problem)
+        self.copies = LocalCopies(table=self.table, layout=layout, index=index, on_problem=on_problem)
         self.damage = Damage(table=self.table, copies=self.copies, on_lost=on_lost)
         self.reader = Reader(table=self.table, copies=self.copies, damage=self.damage)
         self.whole_copies = WholeCopies()

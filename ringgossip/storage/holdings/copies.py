@@ -33,7 +33,7 @@ def _remembered(stored: StoredFile) -> Signature:
     return stored.signature._replace(ctime=0, inode=0) if stored.unsure else stored.signature
 
 
-class Copies:
+class LocalCopies:
     """The files and index rows behind a `StoredFiles`. Thread-safe."""
 
     def __init__(

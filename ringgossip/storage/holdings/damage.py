@@ -24,7 +24,7 @@ from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
-from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.copies import LocalCopies
 from ringgossip.storage.holdings.table import StoredFiles, is_database
 from ringgossip.storage.index import manifests, tables
 
@@ -56,7 +56,9 @@ def _was_written(record: Record, stored: StoredFile) -> bool:
 class Damage:
     """Takes lost files out of service, and tracks the replicas that await their repair. Thread-safe."""
 
-    def __init__(self, *, table: StoredFiles, copies: Copies, on_lost: Callable[[Record, str], None]) -> None:
+    def __init__(
+        self, *, table: StoredFiles, copies: LocalCopies, on_lost: Callable[[Record, str], None]
+    ) -> None:
         self._table = table
         self._copies = copies
         self._on_lost = on_lost

@@ -24,7 +24,7 @@ from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import PASSING, ChunkChanged, ChunkMissing, prefetch, read_at, store_error
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
-from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.copies import LocalCopies
 from ringgossip.storage.holdings.damage import Damage
 from ringgossip.storage.holdings.table import StoredFiles, is_database
 from ringgossip.storage.index import tables
@@ -44,7 +44,7 @@ def _is_lost(stored: StoredFile, problem: OSError) -> bool:
 class Reader:
     """All verified reads of stored copies go through this class. Thread-safe."""
 
-    def __init__(self, *, table: StoredFiles, copies: Copies, damage: Damage) -> None:
+    def __init__(self, *, table: StoredFiles, copies: LocalCopies, damage: Damage) -> None:
         self._table = table
         self._copies = copies
         self._damage = damage

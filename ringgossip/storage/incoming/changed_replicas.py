@@ -45,7 +45,7 @@ class Kept(NamedTuple):
     deleted_games: int  # see `VersionAttributes.deleted_games`
 
 
-class Verdict(Enum):
+class ReplicaFate(Enum):
     """What becomes of a changed replica that has deleted games."""
 
     COVERED = auto()  # A file that stays has them too.
@@ -54,15 +54,15 @@ class Verdict(Enum):
     TOO_MANY = auto()
 
 
-def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_room: bool) -> Verdict:
+def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_room: bool) -> ReplicaFate:
     """Decide about a changed replica, given the earlier states of its database that stay."""
     if any(has_deleted_games_of(file.sequence, changed, successor) for file in kept):
-        return Verdict.COVERED
+        return ReplicaFate.COVERED
     if not has_room:
-        return Verdict.NO_ROOM
+        return ReplicaFate.NO_ROOM
     deleted = max((successor.attrs.deleted_games - file.deleted_games for file in kept), default=0)
     turns = deleted * deleted_share(changed, successor) / deleted_between(changed, successor)
-    return Verdict.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else Verdict.TOO_MANY
+    return ReplicaFate.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else ReplicaFate.TOO_MANY
 
 
 def _kept_name(stem: str, changed: Record) -> str:
@@ -82,7 +82,7 @@ class ChangedReplicas:
         self._holdings = holdings
         self._layout = holdings.layout
         self._space = space
-        self._last_loss: tuple[ArtifactKey, Verdict, float] | None = None
+        self._last_loss: tuple[ArtifactKey, ReplicaFate, float] | None = None
 
     def paths(self) -> list[Path]:
         """Return the kept files, and the predecessors that a reader changed just after their replacement."""
@@ -134,7 +134,7 @@ class ChangedReplicas:
         if not exists(marked):
             moved.rename(marked)
 
-    def recent_loss(self) -> tuple[ArtifactKey, Verdict] | None:
+    def recent_loss(self) -> tuple[ArtifactKey, ReplicaFate] | None:
         """Return the last database whose deleted games were not kept, and why."""
         loss = self._last_loss
         return loss[:2] if loss is not None and monotonic() < loss[2] + _WARNING_SECONDS else None
@@ -147,9 +147,9 @@ class ChangedReplicas:
         headroom = int(_HEADROOM * disks.usage(self._layout.data).total)
         has_room = self._space.allows_reserve(successor.size + headroom)
         verdict = judge(changed, successor, self._kept(stem, changed), has_room=has_room)
-        if verdict is Verdict.KEEP:
+        if verdict is ReplicaFate.KEEP:
             slot.rename(slot.with_name(_kept_name(stem, changed)))
-        elif verdict is not Verdict.COVERED:
+        elif verdict is not ReplicaFate.COVERED:
             self._last_loss = changed.key, verdict, monotonic()
 
     def _kept(self, stem: str, changed: Record) -> list[Kept]:

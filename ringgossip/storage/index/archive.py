@@ -10,7 +10,7 @@ from functools import partial
 from itertools import starmap
 from typing import Final
 
-from ringgossip.content.archive import Entry
+from ringgossip.content.archive import ArchiveEntry
 from ringgossip.content.record import Record, unpack_record
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.index import tables
@@ -50,7 +50,7 @@ class StoredArchive:
             self._on_problem("an ended record in the index is damaged; other members still have it")
         return found
 
-    def write(self, entries: Sequence[tuple[Record, Entry]]) -> list[Record]:
+    def write(self, entries: Sequence[tuple[Record, ArchiveEntry]]) -> list[Record]:
         """Archive records in one transaction; return those that the index has as their artifact's newest."""
         return self._index.ask(lambda database: [one for one, entry in entries if _put(database, one, entry)])
 
@@ -68,7 +68,7 @@ def _page(database: sqlite3.Connection, after: bytes) -> list[tuple[bytes, bytes
     return database.execute(query, (after, _PAGE)).fetchall()
 
 
-def _put(database: sqlite3.Connection, record: Record, entry: Entry) -> bool:
+def _put(database: sqlite3.Connection, record: Record, entry: ArchiveEntry) -> bool:
     tables.put_record(database, record)  # Its own write may have failed, or may still be waiting.
     query = "SELECT hash FROM records WHERE kind = ? AND origin = ? AND name = ? AND sequence >= ?"
     if database.execute(query, (*record.key, record.sequence)).fetchall() != [(record.hash,)]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.record import Record, unpack_record
-from ringgossip.folders.sharing.copies import Copy
+from ringgossip.folders.sharing.copies import DetectedCopy
 from ringgossip.storage.files.sqlite_files import journal_state
 from ringgossip.storage.index.connection import Index
 
@@ -33,13 +33,13 @@ class CopyRows:
     def __init__(self, index: Index) -> None:
         self._index = index
 
-    def below(self, folder: Path) -> dict[str, Copy]:
+    def below(self, folder: Path) -> dict[str, DetectedCopy]:
         """Return the copies in a folder, by their relative paths."""
         top = os.fsencode(f"{folder}/")
         query = "SELECT path, state, record FROM copies WHERE path > ? AND path < ?"
         rows = self._index.read(lambda database: database.execute(query, (top, top + b"\xff")).fetchall())
         return {
-            os.fsdecode(path[len(top) :]): Copy.of(state, unpack_record(record))
+            os.fsdecode(path[len(top) :]): DetectedCopy.of(state, unpack_record(record))
             for path, state, record in rows
         }
 

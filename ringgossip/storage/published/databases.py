@@ -26,7 +26,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
-from ringgossip.storage.published.prepared import Progress, SourceRead
+from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.helper import is_large
@@ -52,7 +52,7 @@ class DatabaseReader:
         rules: Kind,
         path: Path,
         name: str,
-        progress: Progress | None,
+        progress: ProgressCallback | None,
         inside: Path | None,
         recycle: bool,
         reading: Reading,

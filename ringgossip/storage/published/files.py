@@ -32,7 +32,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.fresh import mark_fresh
 from ringgossip.storage.published.opening import open_source, unreadable
-from ringgossip.storage.published.prepared import Progress, SourceRead, report_hashed
+from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, report_hashed
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned, clear
 from ringgossip.storage.snapshots.keeping import LiveDatabases
@@ -57,7 +57,12 @@ class FileReader:
         return self._holdings.layout.published / f"{os.urandom(8).hex()}.tmp"
 
     def read(
-        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, reading: Reading
+        self,
+        rules: Kind,
+        path: Path,
+        progress: ProgressCallback | None,
+        inside: Path | None,
+        reading: Reading,
     ) -> SourceRead:
         """Read a file, unless it is known to be unchanged."""
         fd, before = open_source(path, inside)
@@ -132,7 +137,7 @@ class FileReader:
         fd: int,
         handle: Handle[int],
         before: Signature,
-        progress: Progress | None,
+        progress: ProgressCallback | None,
     ) -> tuple[StoredFile, Inspection]:
         cloned = self._clone(fd, before.size)
         try:

@@ -27,7 +27,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
-from ringgossip.storage.published.prepared import Progress, SourceRead, report_hashed
+from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, report_hashed
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
 
@@ -40,7 +40,9 @@ class FolderReader:
         self._rows = rows
         self._unsigned = unsigned
 
-    def read(self, rules: Kind, top: Path, progress: Progress | None, inside: Path | None) -> SourceRead:
+    def read(
+        self, rules: Kind, top: Path, progress: ProgressCallback | None, inside: Path | None
+    ) -> SourceRead:
         """Read the files of a folder that have changed since its last publication."""
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
@@ -110,7 +112,7 @@ def _files(listing: Listing) -> list[str]:
     return [entry.path for entry in listing.entries if entry.is_file]
 
 
-def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: Progress | None) -> bytes:
+def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: ProgressCallback | None) -> bytes:
     """Return the concatenated hashes of all chunks, without reading the whole chunks of `known` files."""
     listing = files.listing
     done = 0

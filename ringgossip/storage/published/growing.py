@@ -9,7 +9,7 @@ from ringgossip.kinds import Kind
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.opening import open_source
-from ringgossip.storage.published.prepared import Progress, SourceRead
+from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
@@ -32,7 +32,7 @@ class GrowingReader:
         rules: Kind,
         path: Path,
         name: str,
-        progress: Progress | None,
+        progress: ProgressCallback | None,
         inside: Path | None,
         recycle: bool,
         reading: Reading,

@@ -12,7 +12,7 @@ from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.index.tables import SourceRow
 
-Progress = Callable[[str, int, int], None]  # phase, done, total
+ProgressCallback = Callable[[str, int, int], None]  # phase, done, total
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class SourceRead(NamedTuple):
     deletion: Deletion = NO_DELETION
 
 
-def report_hashed(progress: Progress | None, total: int, done: int) -> None:
+def report_hashed(progress: ProgressCallback | None, total: int, done: int) -> None:
     """Pass the progress of hashing on, if the caller has asked for it."""
     if progress is not None:
         progress("hash", done, total)

@@ -37,7 +37,7 @@ from ringgossip.storage.published.files import FileReader
 from ringgossip.storage.published.folders import FolderReader
 from ringgossip.storage.published.growing import GrowingReader
 from ringgossip.storage.published.opening import require_plain_path
-from ringgossip.storage.published.prepared import Prepared, Progress, SourceRead
+from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.published.private_copies import PrivateCopies
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
@@ -67,7 +67,7 @@ class Publishing:
         path: Path,
         name: str,
         metadata: Mapping[str, Scalar],
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         inside: Path | None = None,
         recycle: bool = False,
         reading: Reading = AS_IT_IS,

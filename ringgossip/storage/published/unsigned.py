@@ -42,7 +42,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
-from ringgossip.storage.published.prepared import Prepared, Progress, SourceRead
+from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 
 _MAX_WAITING: Final = 4096  # maximum number of sources prepared but not yet signed
@@ -120,7 +120,7 @@ class Unsigned:
                     self._holdings.index.call(partial(tables.put_holding, row=row))
 
     def keep_snapshot(
-        self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None
+        self, snapshot: Snapshot, path: Path, before: bytes | None, progress: ProgressCallback | None
     ) -> StoredFile:
         """Store a new snapshot of `path`, whose previous one has the root `before`; return its place."""
         manifest = snapshot.manifest

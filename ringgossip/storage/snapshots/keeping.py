@@ -56,7 +56,7 @@ from ringgossip.storage.holdings.whole_copies import why_whole
 from ringgossip.storage.incoming.spares import IDLE_SECONDS, SPARE_FROM
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshots.methods import Form, choose_forms
+from ringgossip.storage.snapshots.methods import SnapshotFormat, choose_forms
 
 # An estimate: smaller databases are written in a second, and users may want them as regular files.
 CHANGES_FROM: Final = 256 * 2**20
@@ -161,8 +161,8 @@ class LiveDatabases:
             is_held_elsewhere=source is not None and monotonic() <= self._allowed.get(artifact, -math.inf),
         )
         if source is None:
-            last_resort = Form.FULL_COPY
-        write = partial(write, often=Form.RECYCLED_FILE in preferred and self._is_recent(previous))
+            last_resort = SnapshotFormat.FULL_COPY
+        write = partial(write, often=SnapshotFormat.RECYCLED_FILE in preferred and self._is_recent(previous))
         for form in preferred:
             with contextlib.suppress(NoRoom, _NoEarlierFile):
                 return self._take(form, source, write, size, chunk_size, previous, still)
@@ -179,7 +179,7 @@ class LiveDatabases:
 
     def _take(
         self,
-        form: Form,
+        form: SnapshotFormat,
         source: Path | None,
         write: Callable[..., SnapshotTaken],
         size: int,
@@ -201,7 +201,7 @@ class LiveDatabases:
                 renewed=target.recycled is not None,
                 there=target.recycled or b"",
                 room=room,
-                overlay=form is Form.OVERLAY,
+                overlay=form is SnapshotFormat.OVERLAY,
                 dense=self.holdings.stores_densely,
             )
             still()
@@ -230,22 +230,22 @@ class LiveDatabases:
             reason = why_whole(folder, is_private=self.in_place, has_room=self.space.is_plenty())
         self.holdings.whole_copies.note(str(source), reason)
 
-    def _reserve(self, form: Form, promised: bytes, temporary: Path, size: int) -> int | None:
+    def _reserve(self, form: SnapshotFormat, promised: bytes, temporary: Path, size: int) -> int | None:
         """Reserve space; return the bytes that may be written, or None if a full file fits."""
         available = self.space.room()
-        if form is Form.OVERLAY:
+        if form is SnapshotFormat.OVERLAY:
             # It may use the space that must stay free, or `offload` could not relieve a full disk.
             return None if size <= available else free_bytes(temporary.parent) // 2
-        if size <= available or form is not Form.DELTA:
+        if size <= available or form is not SnapshotFormat.DELTA:
             self.space.reserve(promised, size, temporary)
             return None
         self.space.reserve(promised, available // 2, temporary)
         return available // 2
 
-    def _target(self, form: Form, temporary: Path, before: bytes, chunk_size: int) -> _Target:
+    def _target(self, form: SnapshotFormat, temporary: Path, before: bytes, chunk_size: int) -> _Target:
         """Find what this form starts from, and move a file to recycle to `temporary`."""
         match form:
-            case Form.RECYCLED_FILE:
+            case SnapshotFormat.RECYCLED_FILE:
                 mark = str(temporary).encode()
                 self._recycle(before, mark)
                 recycled = self._take_spare(mark, temporary)
@@ -255,12 +255,12 @@ class LiveDatabases:
                 if recycled is None:
                     raise _NoEarlierFile
                 return _Target(recycled=recycled)
-            case Form.DELTA:
+            case SnapshotFormat.DELTA:
                 base, hashes = self._base(before, chunk_size)
                 return _Target(base=base, base_hashes=hashes, recycled=self._take_spare(base.root, temporary))
-            case Form.FULL_COPY:
+            case SnapshotFormat.FULL_COPY:
                 return _Target()
-            case Form.OVERLAY:
+            case SnapshotFormat.OVERLAY:
                 return _Target(base_hashes=self._common_hashes(before, chunk_size))
 
     def _prefetch_replaced(self, manifest: Manifest, before: bytes) -> None:

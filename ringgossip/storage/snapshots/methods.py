@@ -135,7 +135,7 @@ def _cheapest_method(situation: Situation, *, blocks_writers: bool) -> Method:
     return Method.FULL_COPY
 
 
-class Form(Enum):
+class SnapshotFormat(Enum):
     """How a version is stored."""
 
     RECYCLED_FILE = auto()  # The changes are written into the full file of the version before the last.
@@ -146,18 +146,18 @@ class Form(Enum):
 
 def choose_forms(
     *, is_large: bool, copy_fits: bool, can_recycle: bool, is_tight: bool, is_held_elsewhere: bool
-) -> list[Form]:
+) -> list[SnapshotFormat]:
     """Return the forms to try, in order. One fails if it lacks room, or the file that it starts from.
 
     `is_large`: the version need not be a file that programs can open.
     """
     if is_large and is_tight and is_held_elsewhere:
-        return [Form.OVERLAY]  # A snapshot would soon be given up.
+        return [SnapshotFormat.OVERLAY]  # A snapshot would soon be given up.
     forms = []
     if can_recycle and copy_fits:
-        forms.append(Form.RECYCLED_FILE)  # It is as cheap as a delta, and can be opened.
+        forms.append(SnapshotFormat.RECYCLED_FILE)  # It is as cheap as a delta, and can be opened.
     if is_large:
-        forms.append(Form.DELTA)
+        forms.append(SnapshotFormat.DELTA)
     if copy_fits:
-        forms.append(Form.FULL_COPY)
-    return [*forms, Form.OVERLAY]  # It comes last because it does not count as a copy.
+        forms.append(SnapshotFormat.FULL_COPY)
+    return [*forms, SnapshotFormat.OVERLAY]  # It comes last because it does not count as a copy.

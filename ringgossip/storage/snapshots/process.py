@@ -50,7 +50,7 @@ from ringgossip.storage.snapshots.following import Followed, follow, followed, f
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.locks import SHARED, lock_owner
 from ringgossip.storage.snapshots.peeking import peek
-from ringgossip.storage.snapshots.roster import Run, Summary, summarise
+from ringgossip.storage.snapshots.roster import FinishedGames, Run, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
     Sample,
@@ -102,7 +102,7 @@ class _Examiner:
     sample: bytes
     rows: int
     begun_again: bool
-    _finished: tuple[list[Run], Summary] | None
+    _finished: tuple[list[Run], FinishedGames] | None
     _emptied: Run = b""
     _deleted_rows = NO_DELETION
     _lost_unsummarised = False

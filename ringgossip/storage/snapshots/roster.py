@@ -4,8 +4,8 @@ A game is known by the CRC-32 of its id, so an edit, `INSERT OR REPLACE` or `VAC
 in *runs*, which `counting.py` keeps while their pages are unchanged. Only runs that differ are compared, so
 a deleted game is missed only if another in those runs has the same checksum.
 
-The roster is in memory, at 12 bytes a game. Each version's `Summary` is stored. After a restart, a database
-whose games do not begin with the summarised ones counts as having lost a game of that very version.
+The roster is in memory, at 12 bytes a game. Each version's `FinishedGames` is stored. After a restart, a
+database whose games do not begin with the summarised ones counts as having lost a game of that very version.
 """
 
 import sqlite3
@@ -49,17 +49,17 @@ _UNFINISHED: Final = (
 Run = bytes  # the packed checksums of some finished games, in the order of the table
 
 
-class Summary(NamedTuple):
+class FinishedGames(NamedTuple):
     """The finished games of one version."""
 
     games: int
     digest: bytes
 
 
-def summarise(runs: list[Run], limit: int | None = None) -> Summary:
+def summarise(runs: list[Run], limit: int | None = None) -> FinishedGames:
     """Return the summary of all games, or of the first `limit`."""
     ids = _ids(b"".join(runs))[:limit]
-    return Summary(len(ids), hash_bytes(ids.cast("B"))[:16])
+    return FinishedGames(len(ids), hash_bytes(ids.cast("B"))[:16])
 
 
 class Roster:
@@ -67,11 +67,11 @@ class Roster:
 
     def __init__(self) -> None:
         self._name = ""
-        self._published: Summary | None = None
+        self._published: FinishedGames | None = None
         self._since: dict[Run, array[int]] = {}  # for each game of `_published`, a sequence
-        self._last_snapshot: tuple[Summary, list[Run]] | None = None
+        self._last_snapshot: tuple[FinishedGames, list[Run]] | None = None
 
-    def published(self, name: str, sequence: int, summary: Summary | None) -> None:
+    def published(self, name: str, sequence: int, summary: FinishedGames | None) -> None:
         """Set the version to compare with. The last snapshot may never have been published."""
         if name != self._name:
             self._name = name
@@ -90,7 +90,7 @@ class Roster:
             for run in runs
         }
 
-    def compare(self, runs: list[Run], summary: Summary, sequence: int, emptied: Run = b"") -> Deletion:
+    def compare(self, runs: list[Run], summary: FinishedGames, sequence: int, emptied: Run = b"") -> Deletion:
         """Return what a finished snapshot lacks of the published version, whose sequence is given.
 
         The `emptied` games count as deleted, although their ids are still there.

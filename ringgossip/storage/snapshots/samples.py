@@ -38,7 +38,7 @@ from ringgossip._base.compat import max_attached
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import Queryable, uri_of
-from ringgossip.storage.snapshots.roster import IN_PROGRESS, Run, Summary, quoted, read_game
+from ringgossip.storage.snapshots.roster import IN_PROGRESS, FinishedGames, Run, quoted, read_game
 from ringgossip.storage.snapshots.row_counts import count_up_to
 
 _SPREAD: Final = 12  # games at even distances
@@ -102,8 +102,8 @@ class Sample(msgspec.Struct, array_like=True):
     link: str = ""  # the column of `game_moves` with a game's key
     is_ordered: bool = False  # `games` begins with the newest
     tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
-    finished: Summary | None = None  # of all finished games
-    played: Summary | None = None  # unused, but 0.6.0 has stored it in this position
+    finished: FinishedGames | None = None  # of all finished games
+    played: FinishedGames | None = None  # unused, but 0.6.0 has stored it in this position
     rowids: tuple[int, int] | None = None  # the first and the last, for one of `tables`
     kept_up_to: int | None = None  # the last rowid of the version that holders keep for deleted rows
     row_bytes: int = 1  # an estimate

@@ -47,13 +47,13 @@ _MAX_FRAMES: Final = 1 << 18  # With more frames, reading the whole database is 
 
 
 @dataclass(slots=True)
-class Changes:
+class ChangedPages:
     """The changed page numbers (1-based). If `missed` is set, any other page may have changed too."""
 
     pages: set[int] = field(default_factory=set)
     missed: bool = False
 
-    def add(self, other: "Changes") -> None:
+    def add(self, other: "ChangedPages") -> None:
         self.pages |= other.pages
         self.missed = self.missed or other.missed
 
@@ -103,11 +103,11 @@ class WalTracker:
         self.event_at = 0.0  # when events were last applied
         self._misses = 0  # before the current attempt
         self._wal: _Wal | None = _Wal()  # None while the database has none
-        self._fresh = Changes()  # since the current attempt at a snapshot began
+        self._fresh = ChangedPages()  # since the current attempt at a snapshot began
         self._was_written = False  # the main file, likewise
         # Until then, from the beginning of the last snapshot, and from that of the last complete pass.
-        self._since_snapshot = Changes(missed=True)
-        self._since_pass = Changes(missed=True)
+        self._since_snapshot = ChangedPages(missed=True)
+        self._since_pass = ChangedPages(missed=True)
         self.watch()
 
     def watch(self) -> None:
@@ -132,7 +132,7 @@ class WalTracker:
             self._since_snapshot.add(self._fresh)
             self._since_pass.add(self._fresh)
             self._misses = self.misses
-            self._fresh = Changes()
+            self._fresh = ChangedPages()
             self._was_written = False
 
     def was_written(self, index: int | None) -> bool:
@@ -151,14 +151,14 @@ class WalTracker:
     def finish_pass(self) -> None:
         """Note that this attempt has read all that it had to, although perhaps not from one state."""
         with self._source.lock:
-            self._since_pass = Changes()
+            self._since_pass = ChangedPages()
 
     def finish(self) -> None:
         """Mark the snapshot as complete, making it the reference for the next one."""
         with self._source.lock:
             self.copied_over = False
-            self._since_snapshot = Changes()
-            self._since_pass = Changes(missed=True)
+            self._since_snapshot = ChangedPages()
+            self._since_pass = ChangedPages(missed=True)
 
     def miss(self) -> None:
         """Note that a page has changed without our notice."""

@@ -21,7 +21,7 @@ class Damaged(NamedTuple):
     may_be_last: bool  # This may be the last copy of its data: no intact version is known to replace it.
 
 
-class Stored(NamedTuple):
+class StoredBytes(NamedTuple):
     """The bytes of a store, by purpose. The user's own files and running downloads are left out."""
 
     own_bytes: int  # what this node wants or has published
@@ -34,7 +34,7 @@ def _received_bytes(row: PartialRow) -> int:
     return min(row.record.size, int.from_bytes(row.have, "big").bit_count() * row.record.chunk_size)
 
 
-def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record], bool]) -> Stored:
+def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record], bool]) -> StoredBytes:
     """Add up the sizes in the table of stored files, without I/O. Blocks that files share count for each."""
     bases = {stored for stored_files in holdings.table.previous_files().values() for stored in stored_files}
     own = backup = 0
@@ -46,7 +46,7 @@ def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record
             backup += _stored_bytes(stored)
         else:
             own += _stored_bytes(stored)
-    return Stored(own, backup, reserve)
+    return StoredBytes(own, backup, reserve)
 
 
 def _stored_bytes(stored: StoredFile) -> int:

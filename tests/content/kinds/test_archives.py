@@ -174,7 +174,9 @@ def test_a_file_that_grows_while_it_is_read_is_refused_as_still_being_written(
 ) -> None:
     check = npz.check_members
 
-    def check_while_somebody_appends(file: io.BufferedReader, members: list[zips.Member]) -> tuple[str, ...]:
+    def check_while_somebody_appends(
+        file: io.BufferedReader, members: list[zips.ZipMember]
+    ) -> tuple[str, ...]:
         with samples.open("ab") as appending:
             appending.write(b"more")
         if looks_torn:

@@ -6,7 +6,7 @@ import pytest
 
 from ringgossip.folders.delivery.sidecars import SidecarDeliveries
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from tests.helpers.artifacts import Origin, manifest_of
 
 
@@ -20,8 +20,8 @@ def test_checksum_is_checked_again_only_if_its_model_was_replaced(kind, sequence
     folder = SimpleNamespace(
         query=SimpleNamespace(record={checksum.key: checksum}.get),
         entries=SimpleNamespace(sidecars=lambda path: []),
-        entry=lambda slot: Entry(key, sequence),
+        entry=lambda slot: DeliveredPath(key, sequence),
         mark=marked.append,
     )
-    SidecarDeliveries(folder).mark_checksums(Slot.of(key), before=Entry(key, 1))
+    SidecarDeliveries(folder).mark_checksums(Slot.of(key), before=DeliveredPath(key, 1))
     assert [slot.name for slot in marked] == expected

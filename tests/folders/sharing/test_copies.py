@@ -1,4 +1,4 @@
-"""`dedupe`, as tables on `Copies` and `NamedCopies`: which files are only copies of another author's."""
+"""`dedupe`: tables on `CopyDetector` and `NamedCopies`. Which files are only copies of another author's?"""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import VersionAttributes
 from ringgossip.filters import Filter, with_filters
-from ringgossip.folders.sharing.copies import Copies, Copy, NamedCopies
+from ringgossip.folders.sharing.copies import CopyDetector, DetectedCopy, NamedCopies
 from ringgossip.folders.sharing.settling import Seen
 from ringgossip.folders.sharing.turns import MAX_WAIT
 from ringgossip.protocol.catalog.authorship import ALONE, UNHEARD
@@ -36,10 +36,10 @@ class Cluster:
         self.is_cut_off = False
         for word in script.split():
             self.play(word)
-        judge = Copies if kind == "games" else NamedCopies
+        judge = CopyDetector if kind == "games" else NamedCopies
         self.copies = judge(kind, SimpleNamespace(name="us", query=self), 0.0)
         if self.versions:
-            self.copies.remembered["x"] = Copy.of(STATE.pack(), self.versions[0])
+            self.copies.remembered["x"] = DetectedCopy.of(STATE.pack(), self.versions[0])
 
     def play(self, word):
         if ":" in word:
@@ -204,7 +204,7 @@ def test_file_that_we_have_published_is_no_copy(kind, script, is_ours):
 )
 def test_model_that_changes_after_the_first_scan_is_a_save(remembered, found, may_be_copy):
     cluster = Cluster("a:x", "models")
-    cluster.copies.remembered["x"] = Copy.of(remembered, cluster.versions[0])
+    cluster.copies.remembered["x"] = DetectedCopy.of(remembered, cluster.versions[0])
     assert cluster.copies.may_be_copy("x", Seen(found, 0.0)) == may_be_copy
 
 
@@ -293,7 +293,7 @@ def test_time_without_a_receiver_does_not_count_as_lost():
 
 
 def starting(members=2, compared=False, drained=False, bucket_loading=False, seeds=(), join_failed=False):
-    """Return the `Copies` of a node that has started at time 0, and its catalog as a list."""
+    """Return the `CopyDetector` of a node that has started at time 0, and its catalog as a list."""
     catalog = []
     query = SimpleNamespace(
         catalog_size=lambda: len(catalog),
@@ -304,7 +304,7 @@ def starting(members=2, compared=False, drained=False, bucket_loading=False, see
         seeds=lambda: seeds,
         join_failed=lambda: join_failed,
     )
-    return Copies("games", SimpleNamespace(name="us", query=query), 0.0), catalog
+    return CopyDetector("games", SimpleNamespace(name="us", query=query), 0.0), catalog
 
 
 @pytest.mark.parametrize(

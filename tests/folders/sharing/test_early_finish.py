@@ -8,7 +8,7 @@ import pytest
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.folders.sharing.early import Form, is_candidate
+from ringgossip.folders.sharing.early import Completeness, is_candidate
 from ringgossip.folders.sharing.settling import ScanFindings, Settling
 
 SHARE = ShareFolder(kind="models", folder=Path("/shared"))
@@ -22,10 +22,10 @@ class Folder(ScanFindings):
     def __init__(self, share: ShareFolder = SHARE) -> None:
         self.settling = Settling(share, self)
         self.files: dict[str, Signature] = {}
-        self.forms: dict[str, Form] = {}
+        self.forms: dict[str, Completeness] = {}
         self.now = 0.0
 
-    def save(self, name: str, form: Form = Form.SEALED, size: int = 1000) -> None:
+    def save(self, name: str, form: Completeness = Completeness.SEALED, size: int = 1000) -> None:
         written = int(1e9 * self.now)
         self.files[name] = Signature(size, written, written, hash(name))
         if is_candidate(name):
@@ -41,7 +41,7 @@ class Folder(ScanFindings):
             self.now += SCAN
         return delays
 
-    def delay_of(self, name: str, form: Form = Form.SEALED) -> float:
+    def delay_of(self, name: str, form: Completeness = Completeness.SEALED) -> float:
         self.save(name, form)
         return self.wait()[name]
 
@@ -82,7 +82,7 @@ def test_file_from_before_the_start_settles() -> None:
 )
 def test_model_does_not_overtake_the_rest_of_its_save(other: str, delay: float) -> None:
     folder = Folder()
-    folder.save(other, Form.UNVERIFIED)
+    folder.save(other, Completeness.UNVERIFIED)
     assert folder.delay_of("actor.pth") == delay
 
 
@@ -134,8 +134,8 @@ def test_rapid_rotation_stops_early_publications() -> None:
     assert published | folder.wait() == {"step-0.pth": SCAN, "step-19.pth": SETTLE}
 
 
-@pytest.mark.parametrize(("form", "early"), [(Form.EXTENSIBLE, 1), (Form.SEALED, 9)])
-def test_zip_that_is_appended_to_is_published_early_only_once(form: Form, early: int) -> None:
+@pytest.mark.parametrize(("form", "early"), [(Completeness.EXTENSIBLE, 1), (Completeness.SEALED, 9)])
+def test_zip_that_is_appended_to_is_published_early_only_once(form: Completeness, early: int) -> None:
     folder = Folder()
     published = []
     for step in range(3):

@@ -7,7 +7,14 @@ import pytest
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, VersionAttributes
 from ringgossip.folders.sharing.continuations import possible_continuations
-from ringgossip.folders.sharing.successors import Ending, NewFiles, Period, Verdict, ending, has_earlier_files
+from ringgossip.folders.sharing.successors import (
+    Comparison,
+    Ending,
+    NewFiles,
+    Period,
+    ending,
+    has_earlier_files,
+)
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
 from tests.helpers.artifacts import Origin, manifest_of
 from tests.helpers.cores import core, publish_with, quiet, world_of
@@ -70,10 +77,10 @@ def test_file_of_a_gone_node_is_compared_with_its_rotated_names():
 @pytest.mark.parametrize(
     ("verdict", "same_file", "other_file"),
     [
-        (Verdict.HAS_ALL_GAMES, Ending.WITHDRAW, Ending.STOP_DELIVERING),
-        (Verdict.CLEANED_UP, Ending.STOP_DELIVERING, Ending.NONE),
-        (Verdict.UNKNOWN, Ending.WARN, Ending.WARN),
-        (Verdict.OTHER_FILE, Ending.NONE, Ending.NONE),
+        (Comparison.HAS_ALL_GAMES, Ending.WITHDRAW, Ending.STOP_DELIVERING),
+        (Comparison.CLEANED_UP, Ending.STOP_DELIVERING, Ending.NONE),
+        (Comparison.UNKNOWN, Ending.WARN, Ending.WARN),
+        (Comparison.OTHER_FILE, Ending.NONE, Ending.NONE),
     ],
 )
 def test_only_the_same_file_withdraws_a_name(verdict, same_file, other_file):

@@ -384,7 +384,9 @@ async def test_commit_that_cannot_be_stored_leaves_the_waiting_one_as_it_was(sta
     await commit(a, "w", "o", rest=0)
     committed = shown(a)
     delete(a, "o")
-    failing = patch("ringgossip.node.commits.copies.Copies.write_journal", side_effect=OSError(28, "full"))
+    failing = patch(
+        "ringgossip.node.commits.copies.CommitCopies.write_journal", side_effect=OSError(28, "full")
+    )
     with failing, pytest.raises(StoreError):
         await commit(a, "w", "new", rest=0)
     await trio.sleep(100)

@@ -12,7 +12,7 @@ import trio
 from ringgossip.errors import OperationFailed
 from ringgossip.folders.statements import SaveStatements
 from ringgossip.node import cut_models
-from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.ledger import parse_entry
 from tests.helpers.mirrors import distributed_checkpoints as distributed
 from tests.helpers.mirrors.companion_files import (
@@ -94,7 +94,7 @@ async def test_ledger_stores_a_listed_checksum_under_its_own_name(run: Run) -> N
     for file in run.b.disk.rglob("delivered/*.db"):
         with closing(sqlite3.connect(file)) as ledger:
             rows.update(ledger.execute("SELECT path, entry FROM delivered"))
-    stored, parsed = Entry(*json.loads(rows["best.sha256"])), parse_entry(rows["best.sha256"])
+    stored, parsed = DeliveredPath(*json.loads(rows["best.sha256"])), parse_entry(rows["best.sha256"])
     assert (stored.key[2], stored.subject) == ("best.sha256", "")
     assert (parsed.key.name, parsed.subject) == ("best", "best")
 

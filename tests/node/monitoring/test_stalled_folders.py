@@ -85,7 +85,7 @@ async def test_hung_folder_is_named_until_it_answers(config, tmp_path, clock, mo
 
 def longest_pause(clock, monkeypatch, owner, slow_call, job):
     """Run a job in which each such call takes a second; return the longest time without progress."""
-    watched, function, pauses = progress.Progress(), getattr(owner, slow_call), []
+    watched, function, pauses = progress.ThreadProgress(), getattr(owner, slow_call), []
 
     def call(*arguments, **options):
         clock.now += 1

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.config import DeliverRule, ShareFolder
-from ringgossip.folders.sharing.successors import Verdict
+from ringgossip.folders.sharing.successors import Comparison
 from ringgossip.identity.authority import retire
 from ringgossip.node import continued_games
 from ringgossip.node.opening import open_runtime_peer
@@ -68,10 +68,10 @@ def games_at(peer) -> list[int]:
 
 
 @pytest.fixture
-def verdicts(monkeypatch) -> list[Verdict]:
+def verdicts(monkeypatch) -> list[Comparison]:
     found, verify = [], RenamedGames._verify
 
-    async def noting(*arguments) -> Verdict:
+    async def noting(*arguments) -> Comparison:
         found.append(await verify(*arguments))
         return found[-1]
 
@@ -107,7 +107,7 @@ async def test_other_games_with_the_same_inode_withdraw_nothing(trainer, player,
         aside.write_bytes(other_games(file).read_bytes())
         aside.rename(file.with_stem("b"))
         await until_async(lambda: verdicts and games_at(alice) == [20, 30])
-        assert verdicts == [Verdict.OTHER_FILE]
+        assert verdicts == [Comparison.OTHER_FILE]
 
 
 async def test_name_with_an_earlier_epoch_stays_listed_but_is_not_delivered(trainer, player, file, delivered):

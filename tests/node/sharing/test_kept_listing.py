@@ -13,7 +13,7 @@ from ringgossip._base import clock
 from ringgossip.config import ShareFolder
 from ringgossip.node.sharing import folder_events, tree
 from ringgossip.node.sharing.folder_events import Reported, WatchBudget
-from ringgossip.node.sharing.listing import Listing
+from ringgossip.node.sharing.listing import FolderTree
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.tree import IDLE_POLL_INTERVAL, Tree
 from ringgossip.storage.files import inotify
@@ -177,7 +177,7 @@ def test_work_does_not_grow_with_the_old_files(keep, tmp_path, watches):
     def checks_beside(count):
         old_jobs(top := tmp_path / str(count), count)
         kept = keep(watches, top)
-        with mock.patch.object(Listing, "_check", autospec=True, side_effect=Listing._check) as check:
+        with mock.patch.object(FolderTree, "_check", autospec=True, side_effect=FolderTree._check) as check:
             for turn in range(20):
                 append(top / "jobs/running/x.db")
                 append(top / f"jobs/new-{turn}/x.jsonl")

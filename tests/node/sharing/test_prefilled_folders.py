@@ -14,7 +14,7 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip.errors import TimedOut
-from ringgossip.folders.sharing.copies import Copies
+from ringgossip.folders.sharing.copies import CopyDetector
 from ringgossip.node.publisher import Publisher
 from ringgossip.storage.delivery import equal_files, old_copies
 from tests.helpers.release_cases import seed_cases
@@ -316,7 +316,7 @@ async def test_copies_stand_in_before_they_are_judged_also_with_a_wal(start, a, 
         for machine in a, b:
             for file in Path(f"{killed}-wal"), killed:
                 os.utime(rsync(file, machine), (DAY, DAY))
-    with mock.patch.object(Copies, "poll_catalog", return_value=False):
+    with mock.patch.object(CopyDetector, "poll_catalog", return_value=False):
         await start(b)
         await b.peer.wait_for("games", "closed.db", delivered=True)
         await b.peer.wait_for("games", "killed.db")

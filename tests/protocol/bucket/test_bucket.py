@@ -816,5 +816,5 @@ def test_rename_is_stored_after_the_new_name() -> None:
         peers: [{name: a, share: [{kind: models}], bucket: {url: "s3://bucket"}}, {name: b}]
         workload: [save: {by: a, at: 5, size: 200 MiB, chunk_size: 4 MiB}, rename: {by: a, to: new, at: 20}]
     """)
-    stored = filter(None, map(layout.Stored.parse, bucket_of(ending.world).objects))
+    stored = filter(None, map(layout.RecordObject.parse, bucket_of(ending.world).objects))
     assert [one.form.value for one in stored] == ["file", "file", "withdrawn"]

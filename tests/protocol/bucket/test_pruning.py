@@ -71,7 +71,9 @@ def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool
     bucket.bytes_per_second = MB / 100
     for number in range(1, 20):
         records.append(publish(world, 0, "models", f"{number}.pt", wait=40.0))
-        ended = {layout.Stored.parse(key).key_hash for key in bucket.objects if key.endswith(".withdrawn")}
+        ended = {
+            layout.RecordObject.parse(key).key_hash for key in bucket.objects if key.endswith(".withdrawn")
+        }
         assert any(bucket.has(one) and one.key.hash not in ended for one in records)
     assert not bucket.has(records[0])
     world.run(800.0)

@@ -15,7 +15,7 @@ from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content
-from ringgossip.storage.delivery.ledger import Entry
+from ringgossip.storage.delivery.ledger import DeliveredPath
 from tests.helpers.cores import KB, core, give_input, long_world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)
@@ -34,13 +34,13 @@ def publish(world: World, index: int, name: str = "best", size: int = 100 * KB) 
     world.run(3.0)
 
 
-def chosen(world: World, entry: Entry | None = None) -> Record | WhenMissing:
+def chosen(world: World, entry: DeliveredPath | None = None) -> Record | WhenMissing:
     return core(world, READER).query.delivery(SLOT, entry)
 
 
-def delivered(record: Record, link: bool = False) -> Entry:
+def delivered(record: Record, link: bool = False) -> DeliveredPath:
     content = Content(target="/replica") if link else Content.of(record)
-    return Entry(record.key, record.sequence, record.stamp, (content,))
+    return DeliveredPath(record.key, record.sequence, record.stamp, (content,))
 
 
 def test_older_author_is_used_only_once_the_newer_one_is_lost() -> None:
@@ -57,7 +57,7 @@ def test_inbox_skips_taken_content_and_gets_new_content() -> None:
     world = cluster()
     publish(world, 0)
     first, query = chosen(world), core(world, READER).query
-    entry = Entry.of(first)._replace(taken=(first.root.hex(),))
+    entry = DeliveredPath.of(first)._replace(taken=(first.root.hex(),))
     assert query.delivery(SLOT, entry) == first
     assert query.delivery(SLOT, entry, once=True) is WhenMissing.LEAVE
     publish(world, 1, size=200 * KB)
@@ -72,7 +72,7 @@ def test_inbox_gets_taken_content_again_after_a_withdrawal() -> None:
     world.run(3.0)
     publish(world, 0)
     again = chosen(world)
-    entry = Entry.of(first)._replace(taken=(again.root.hex(),))
+    entry = DeliveredPath.of(first)._replace(taken=(again.root.hex(),))
     assert core(world, READER).query.delivery(SLOT, entry, once=True) == again
 
 
@@ -231,7 +231,7 @@ def test_taken_pointer_does_not_stand_in_for_one_that_waits() -> None:
     slot = Slot("models", "", "latest")
     delivery = partial(core(world, READER).query.delivery, slot, once=True, is_there=there.__contains__)
     first = delivery(None)
-    assert delivery(Entry.of(first)._replace(taken=(taken_mark(first),))) is WhenMissing.LEAVE
+    assert delivery(DeliveredPath.of(first)._replace(taken=(taken_mark(first),))) is WhenMissing.LEAVE
 
 
 def test_target_must_be_in_the_pointers_folder_or_else_in_each_that_gets_it() -> None:

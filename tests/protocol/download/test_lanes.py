@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.events import ArtifactCompleted, DataSyncCompleted, DataSyncFailed, TransferStalled
-from ringgossip.protocol.policy.download_order import Lane, lane_of
+from ringgossip.protocol.policy.download_order import SizeClass, lane_of
 from ringgossip.simulation.world import PeerSpec, World
 from tests.helpers.cores import KB, core, give_input, holders, told, world_of
 
@@ -36,11 +36,11 @@ def arrives(world: World, kind: str, name: str, sequence: int, within: float) ->
 @pytest.mark.parametrize(
     ("size", "missing", "is_held", "lane"),
     [
-        (10_000, 3, True, Lane.UPDATE),
-        (10_000, 500, True, Lane.SMALL),
-        (10_000, 9000, True, Lane.BULK),
-        (3, 3, False, Lane.SMALL),
-        (10_000, 500, False, Lane.BULK),
+        (10_000, 3, True, SizeClass.UPDATE),
+        (10_000, 500, True, SizeClass.SMALL),
+        (10_000, 9000, True, SizeClass.BULK),
+        (3, 3, False, SizeClass.SMALL),
+        (10_000, 500, False, SizeClass.BULK),
     ],
 )
 def test_lane_follows_what_is_left_to_send(size, missing, is_held, lane) -> None:

@@ -2,7 +2,7 @@
 
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.lag import Lag
-from ringgossip.protocol.upload.serving import Progress
+from ringgossip.protocol.upload.serving import ChunkAnnouncements
 from tests.helpers.artifacts import peer
 
 ROOT = b"r" * 32
@@ -11,7 +11,7 @@ A, B = peer(1), peer(2)
 
 def messages(interval, elsewhere):
     """Return the indices announced to each peer when 40 chunks arrive within a second."""
-    progress, heard = Progress(interval, Lag(), {ROOT: elsewhere}), {A: [], B: []}
+    progress, heard = ChunkAnnouncements(interval, Lag(), {ROOT: elsewhere}), {A: [], B: []}
     for one in heard:
         progress.add(ROOT, one)
     for index in range(41):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import FIRST_KINDS
-from ringgossip.protocol.policy.census import Census, Wanted, wanted_kinds
+from ringgossip.protocol.policy.census import Census, WantedBecause, wanted_kinds
 from ringgossip.protocol.policy.eligibility import Candidate, Refusal
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from tests.helpers.candidates import disk, peer
@@ -24,7 +24,7 @@ def why(kind: str, member: Candidate, *others: Candidate, origin: str = "away", 
     census = Census(kind, [member, *others], more.pop("copies", 3))
     verdict = census.verdict_for(member.peer, KEYS[0], origin, **more)
     assert verdict or isinstance(verdict, Refusal)
-    return verdict.why if isinstance(verdict, Wanted) else verdict.code  # type: ignore[union-attr]
+    return verdict.why if isinstance(verdict, WantedBecause) else verdict.code  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ PLAYERS = [peer(f"play-{index}") for index in range(10)]
 )
 def test_reason_for_wanting_is_derived_from_node_metadata(facts: dict[str, Any], sentence: str) -> None:
     member = peer("a", **facts)
-    assert Census("games", [member], 3).verdict_for(member.peer, KEYS[0], "away") == Wanted(
+    assert Census("games", [member], 3).verdict_for(member.peer, KEYS[0], "away") == WantedBecause(
         "role", Saying(sentence)
     )
 
@@ -248,7 +248,7 @@ def test_peer_sharing_a_holders_disk_gets_reason_storage_group() -> None:
 
 def test_a_sentence_names_the_rule_and_the_holders() -> None:
     held = Census("games", [PLAYERS[0]], 3).verdict_for(PLAYERS[0].peer, KEYS[0], "away")
-    assert isinstance(held, Wanted)
+    assert isinstance(held, WantedBecause)
     assert "one of the 3 copies" in held.sentence
     left = Census("games", [PLAYERS[0], *TRAINERS], 3).verdict_for(PLAYERS[0].peer, KEYS[0], "away")
     assert isinstance(left, Refusal)

@@ -4,7 +4,7 @@ import pytest
 
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.protocol.status.views import PAGE, Found, Wanted
+from ringgossip.protocol.status.views import PAGE, SearchQuery, SearchResults
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.cores import core, world_of
@@ -25,17 +25,17 @@ def world() -> World:
     return made
 
 
-def find(world: World, asked: int = 0, /, **wanted: object) -> Found:
-    steps = core(world, asked).query.find(Wanted(**wanted))  # type: ignore[arg-type]
+def find(world: World, asked: int = 0, /, **wanted: object) -> SearchResults:
+    steps = core(world, asked).query.find(SearchQuery(**wanted))  # type: ignore[arg-type]
     while True:
         try:
             next(steps)
         except StopIteration as done:
-            found: Found = done.value
+            found: SearchResults = done.value
             return found
 
 
-def names(found: Found) -> list[str]:
+def names(found: SearchResults) -> list[str]:
     return [view.record.key.text for view in found.artifacts]
 
 

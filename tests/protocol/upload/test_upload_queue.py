@@ -9,7 +9,7 @@ import pytest
 from ringgossip.identity import PeerId
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
-from ringgossip.protocol.upload.upload_queue import Requester, UploadQueue, Wanted
+from ringgossip.protocol.upload.upload_queue import QueuedChunk, Requester, UploadQueue
 from tests.helpers.artifacts import peer
 
 ROOT = b"r" * 32
@@ -20,7 +20,7 @@ A, B, C = peer(1), peer(2), peer(3)
 
 def requester(who: PeerId, *, indices: Iterable[int] = (), rank: int = 1, length: int = CHUNK) -> Requester:
     free = TokenBucket(None, 0.0)
-    return Requester(who, free, free, queue=[Wanted(1, ROOT, index, length, rank) for index in indices])
+    return Requester(who, free, free, queue=[QueuedChunk(1, ROOT, index, length, rank) for index in indices])
 
 
 def a_queue(seed: int = 1, weights: dict[PeerId, float] | None = None) -> UploadQueue:
@@ -74,7 +74,7 @@ def test_weights_hold_although_rare_chunks_go_first() -> None:
 def test_only_chunks_of_the_same_content_are_compared() -> None:
     a = requester(A, indices=[3, 3])
     # another, larger artifact: this index does not exist in the first
-    a.queue.append(Wanted(2, b"s" * 32, 900, CHUNK, 1))
+    a.queue.append(QueuedChunk(2, b"s" * 32, 900, CHUNK, 1))
     assert serve(a_queue(), [a], 2) == [(A, 3), (A, 3)]
 
 
@@ -121,7 +121,7 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
 def test_backup_copy_gets_a_ninth_beside_its_holder_s_own_downloads() -> None:
     queue, now, sent = a_queue(), 0.0, Counter[bool]()
     holder = requester(A, indices=[0])
-    holder.queue.append(Wanted(2, ROOT, 0, CHUNK, 1, is_backup=True))
+    holder.queue.append(QueuedChunk(2, ROOT, 0, CHUNK, 1, is_backup=True))
     while now < 100.0:
         _, wanted = queue.take([holder], now) or pytest.fail("the uplink is idle")
         holder.queue.insert(wanted.is_backup, wanted)

@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.errors import StoreError
-from ringgossip.storage.holdings.copies import Copies
+from ringgossip.storage.holdings.copies import LocalCopies
 from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import folder_content
 from tests.helpers.stores import read_all, receive
@@ -55,7 +55,7 @@ def test_late_older_name_does_not_displace_the_newer(tmp_path: Path) -> None:
 def test_displaced_replica_is_found_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Store.open(tmp_path) as store, monkeypatch.context() as patch:
         old = get(store, "log", 1)
-        patch.setattr(Copies, "recognise", lambda *_: 1 / 0)
+        patch.setattr(LocalCopies, "recognise", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             get(store, "log/0", 2)
     with Store.open(tmp_path) as store:

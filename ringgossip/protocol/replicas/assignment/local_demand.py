@@ -16,13 +16,13 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.download_order import (
-    Lane,
+    SizeClass,
     lane_of,
     rank_of,
 )
 from ringgossip.protocol.policy.eligibility import (
     YES,
-    Verdict,
+    Eligibility,
     may_receive,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
@@ -53,7 +53,7 @@ class LocalDemand:
         rules: Rules,
         flags: PersistedFlags,
         versions: Versions,
-        room_for_backup: Callable[[Record], Verdict] = lambda record: YES,
+        room_for_backup: Callable[[Record], Eligibility] = lambda record: YES,
     ) -> None:
         """`room_for_backup` decides whether a backup copy fits: see `redundancy/backup_copies.py`."""
         self._name = rules.name
@@ -132,14 +132,14 @@ class LocalDemand:
         """Return whether `offload` has deleted our own file of this version."""
         return record.origin == self._name and record.attrs.offloaded and self._flags.is_evicted(record)
 
-    def may_receive(self, record: Record) -> Verdict:
+    def may_receive(self, record: Record) -> Eligibility:
         """Check eligibility against current disk usage, before space is reserved for a version."""
         verdict = may_receive(self._rules.myself(), record.kind, self._rules.settings.disk)
         if not verdict:
             return verdict
         return self.has_room_for(record)
 
-    def has_room_for(self, record: Record) -> Verdict:
+    def has_room_for(self, record: Record) -> Eligibility:
         """Refuse a backup copy that would take the disk beyond its limits."""
         if self.is_backup_copy(record):
             return self._room_for_backup(record)
@@ -147,14 +147,14 @@ class LocalDemand:
 
     # --- the order of downloads ---------------------------------------------------------------------
 
-    def lane(self, record: Record, missing: int | None = None) -> Lane:
+    def lane(self, record: Record, missing: int | None = None) -> SizeClass:
         """Return a download's lane. Until its manifest shows the `missing` bytes, they are estimated."""
         held = self._versions.visible(record.key)
         if missing is None:
             missing = _estimate_missing_bytes(record, held)
         return lane_of(record.size, missing, has_earlier_version=held is not None)
 
-    def rank(self, record: Record, lane: Lane | None = None) -> int:
+    def rank(self, record: Record, lane: SizeClass | None = None) -> int:
         """Return a version's rank in the download queue; lower goes first."""
         is_backup = self._is_unhurried_backup(record)
         priority = self.priority_of(record)

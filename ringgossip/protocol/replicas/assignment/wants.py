@@ -18,7 +18,7 @@ from ringgossip.identity.member import MemberState
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import (
-    Wanted,
+    WantedBecause,
     first_match,
     refusal_code,
     wanted_by_filter,
@@ -26,8 +26,8 @@ from ringgossip.protocol.policy.census import (
 from ringgossip.protocol.policy.eligibility import (
     CODES,
     Candidate,
+    Eligibility,
     Refusal,
-    Verdict,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import OVERDUE, Rules
@@ -52,7 +52,7 @@ class Wants:
         demand: LocalDemand,
         is_unreadable: Callable[[Record, bool], bool],
         would_evict: Callable[[Record], bool],
-        may_volunteer: Callable[[Record], Verdict],
+        may_volunteer: Callable[[Record], Eligibility],
     ) -> None:
         """The callbacks go to state machines that need our verdicts in turn.
 
@@ -96,7 +96,7 @@ class Wants:
         current = self._placement.current_version(record)
         return self._absent_holders.awaited_holders(current or record)
 
-    def verdict_for(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
+    def verdict_for(self, peer: PeerId, record: Record, asked: bool = False) -> WantedBecause | Eligibility:
         """Return why a member wants a version, or why not, using only what all peers know."""
         unlisted = self._catalog.unlisted(record)
         if unlisted:
@@ -126,7 +126,7 @@ class Wants:
 
     # --- this node ----------------------------------------------------------------------------------
 
-    def our_verdict(self, record: Record) -> Wanted | Verdict:
+    def our_verdict(self, record: Record) -> WantedBecause | Eligibility:
         """Return why we want a version, or why not."""
         asked = self._demand.is_requested(record)
         if not asked:
@@ -138,7 +138,7 @@ class Wants:
         verdict = self.verdict_for(self._me, record, asked)
         if refusal_code(verdict) == "storage_group" and self._is_unreadable(record, asked):
             verdict = self._wanting_without_shared_disk(record, asked)
-            if isinstance(verdict, Wanted):
+            if isinstance(verdict, WantedBecause):
                 return verdict
 
         if _is_chosen_as_holder(verdict) and self._demand.is_backup_copy(record):
@@ -153,13 +153,13 @@ class Wants:
                 return wanted_by_filter(self._name, matched)
         return verdict
 
-    def _wanting_without_shared_disk(self, record: Record, asked: bool) -> Wanted | Verdict:
+    def _wanting_without_shared_disk(self, record: Record, asked: bool) -> WantedBecause | Eligibility:
         """Judge a version that another node should have put on our shared disk, but that we cannot read."""
         if asked:
-            return Wanted("asked", f"{self._name} asked for it, and cannot read it on its shared disk")
+            return WantedBecause("asked", f"{self._name} asked for it, and cannot read it on its shared disk")
         census = self._rules.census_without_shared_disk(record)
         verdict = census.verdict_for(self._me, record.key.hash, record.origin)
-        if isinstance(verdict, Wanted):
+        if isinstance(verdict, WantedBecause):
             return replace(verdict, sentence=f"{verdict.sentence}, and cannot read it on its shared disk")
         return verdict
 
@@ -183,9 +183,9 @@ class Wants:
             return False
         return bool(verdict)
 
-    def _depends_on_members(self, verdict: Wanted | Verdict) -> bool:
+    def _depends_on_members(self, verdict: WantedBecause | Eligibility) -> bool:
         """Return whether we were chosen by hash: as a holder, or to download for our storage group."""
-        if not isinstance(verdict, Wanted):
+        if not isinstance(verdict, WantedBecause):
             return False
         if verdict.why == "role":
             return self._rules.storage_group is not None
@@ -223,5 +223,5 @@ class Wants:
         return held is not None and held.sequence < record.sequence and held.root == record.root
 
 
-def _is_chosen_as_holder(verdict: Wanted | Verdict) -> bool:
-    return isinstance(verdict, Wanted) and verdict.why == "holder"
+def _is_chosen_as_holder(verdict: WantedBecause | Eligibility) -> bool:
+    return isinstance(verdict, WantedBecause) and verdict.why == "holder"

@@ -36,7 +36,7 @@ _TOKEN_NODES: Final = PeerId(b"")  # the one account that all token nodes share 
 _MAX_REQUEST_ID: Final = 2**32 - 1
 
 
-class Row(NamedTuple):
+class NamedHistoryRow(NamedTuple):
     """A `HistoryRow` with the names of its fields."""
 
     origin: str
@@ -54,12 +54,12 @@ class Survey:
     request: int  # the id that matches answers to this query
     awaited: dict[PeerId, None]  # the members that have not finished answering
     # (origin, name, sequence) -> the row of that version, and the members that have it
-    rows: dict[tuple[str, str, int], tuple[Row, dict[PeerId, None]]] = field(default_factory=dict)
+    rows: dict[tuple[str, str, int], tuple[NamedHistoryRow, dict[PeerId, None]]] = field(default_factory=dict)
 
     def add(self, rows: tuple[HistoryRow, ...], holder: PeerId) -> None:
         """Merge one holder's rows into the survey. New versions beyond `_MAX_ROWS` are ignored."""
         for fields in rows:
-            row = Row(*fields)
+            row = NamedHistoryRow(*fields)
             version = row.origin, row.name, row.sequence
             if version in self.rows:
                 earliest, holders = self.rows[version]

@@ -78,7 +78,7 @@ TEXTS: Final = {
 }
 
 
-class Row(NamedTuple):
+class Exemption(NamedTuple):
     """Each of `causes` may remove a copy despite `claims`. `scenario` says when that is needed and safe."""
 
     causes: tuple[Cause, ...]
@@ -92,39 +92,39 @@ _ANY_VERSION: Final = _KEPT_VERSION | Claim.UNDO | Claim.ONLY_ONE_LEFT
 OVERRIDES: Final = (
     # --- The artifact has ended. `GC` and `FORCED_GC` are the commands `gc` and `gc --force`. `OUTLIVED` is
     # the expiry of one earlier file of a name that is still listed.
-    Row(
+    Exemption(
         (Cause.EXPIRED, Cause.GC, Cause.FORCED_GC),
         _ANY_VERSION,
         "The artifact has ended, so none of its versions is needed to go back to.",
     ),
-    Row(
+    Exemption(
         (Cause.OUTLIVED,),
         Claim.PREDECESSOR,
         "A log of games is rotated every hour under one name. The name never expires, so each earlier file "
         "must go once it is older than the lifetime.",
     ),
-    Row(
+    Exemption(
         (Cause.EXPIRED, Cause.OUTLIVED),
         Claim.PLEDGED,
         "The node that relies on our copy has the same signed lifetime, and no longer needs the data either.",
     ),
-    Row(
+    Exemption(
         (Cause.EXPIRED,),
         Claim.LEASED,
         "`rollback` fetches a checkpoint that a mirror has ended. The expiry only sets it aside, so that it "
         "is not delivered again. Any other expiry is what the author asked for.",
     ),
-    Row(
+    Exemption(
         (Cause.GC, Cause.FORCED_GC),
         Claim.SET_ASIDE,
         "The user wants the space of deleted checkpoints now, and not in a week.",
     ),
-    Row(
+    Exemption(
         (Cause.FORCED_GC,),
         Claim.OFFLOADED | Claim.RENAMED | Claim.LAST_OF_SERIES | Claim.SIDECARS,
         "These outlast the end of their name. Without `--force`, nothing would ever free their space.",
     ),
-    Row(
+    Exemption(
         (Cause.FORCED_GC,),
         Claim.PLEDGED
         | Claim.PULLED
@@ -136,73 +136,73 @@ OVERRIDES: Final = (
     ),
     # --- Other nodes keep the data. `required_copies.py` says how many must pledge it. `KEEP` is an eviction
     # by the `keep:` limits. A copy held only for others goes if it is `SURPLUS`, or the disk has `NO_ROOM`.
-    Row(
+    Exemption(
         (Cause.KEEP, Cause.SURPLUS, Cause.NO_ROOM),
         _KEPT_VERSION | Claim.OFFLOADED,
         "This node is to hold less. Others have pledged this very version, or a later one with its data.",
     ),
-    Row(
+    Exemption(
         (Cause.KEEP, Cause.NO_ROOM),
         Claim.OTHERS_GAMES,
         "A retired node's extract fills a small disk. It goes like listed data: only with pledges.",
     ),
-    Row(
+    Exemption(
         (Cause.KEEP, Cause.NO_ROOM),
         Claim.LAST_OF_SERIES | Claim.SET_ASIDE | Claim.RENAMED,
         "The author has ended the name, and this node needs the room, perhaps for the next checkpoint.",
     ),
-    Row(
+    Exemption(
         (Cause.KEEP, Cause.SURPLUS, Cause.SOURCE_DELETED),
         Claim.UNCOMPARED,
         "A disk with room makes no extracts, so the comparison would never come.",
     ),
     # --- The user has deleted the file that this node published.
-    Row(
+    Exemption(
         (Cause.SOURCE_DELETED,),
         _KEPT_VERSION | Claim.OFFLOADED | Claim.RENAMED,
         "The user expects the space back, and other nodes have pledged the version.",
     ),
-    Row(
+    Exemption(
         (Cause.SOURCE_DELETED,),
         Claim.PINNED,
         "A trainer pins its best model and deletes the file. The pin is signed, so the holders keep it.",
     ),
-    Row(
+    Exemption(
         (Cause.ROTATED,),
         Claim.NEWEST | Claim.PULLED,
         "A trainer saves faster than its link sends. The checkpoints that it has deleted must not fill its "
         "disk, even if a slow node is still downloading one.",
     ),
     # --- Another version here takes its place.
-    Row(
+    Exemption(
         (Cause.SUPERSEDED,),
         Claim.PINNED | Claim.PLEDGED | Claim.UNCOLLECTED | Claim.UNDELIVERED,
         "A database has a new version every few seconds. The promise passes to the successor, which has all "
         "its data.",
     ),
-    Row(
+    Exemption(
         (Cause.SUPERSEDED,),
         Claim.RENAMED | Claim.LAST_OF_SERIES | Claim.SIDECARS | Claim.REVOKED_GAMES | Claim.OTHERS_GAMES,
         "The name ends while a node downloads a superseded version. What outlasts the end is the successor.",
     ),
-    Row(
+    Exemption(
         (Cause.SUPERSEDED, Cause.UNDO_OVER),
         Claim.OFFLOADED,
         "A program fetched an offloaded version only to read it. Its holders keep it as a predecessor.",
     ),
-    Row(
+    Exemption(
         (Cause.REDUNDANT,),
         Claim.PREDECESSOR | Claim.UNCOLLECTED,
         "A comparison has found all its rows in other versions here, or in an extract. The collector reads "
         "those.",
     ),
     # --- A version that was kept for `rollback` is a week old, or its disk space is needed.
-    Row(
+    Exemption(
         (Cause.UNDO_OVER,),
         Claim.UNDO | Claim.RENAMED,
         "The previous version of a model was only a precaution, also if the file has been renamed since.",
     ),
-    Row(
+    Exemption(
         (Cause.UNDO_OVER,),
         Claim.SET_ASIDE | Claim.NEWEST | Claim.LAST_OF_SERIES,
         "A deleted checkpoint had a successor here when it was set aside, even if `keep:` has evicted that.",
@@ -235,7 +235,7 @@ def claims_text(claims: Claim) -> str:
     return "; ".join(TEXTS[claim] for claim in claims)
 
 
-def _overridden_by_cause(rows: tuple[Row, ...]) -> dict[Cause, Claim]:
+def _overridden_by_cause(rows: tuple[Exemption, ...]) -> dict[Cause, Claim]:
     """Return, for each cause, the union of the claims that the rows let it override."""
     overridden = dict.fromkeys(Cause, Claim.NONE)
     for row in rows:

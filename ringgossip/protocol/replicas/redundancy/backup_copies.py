@@ -31,7 +31,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, WantChanged
-from ringgossip.protocol.policy.eligibility import YES, Refusal, Verdict
+from ringgossip.protocol.policy.eligibility import YES, Eligibility, Refusal
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.guard import Guard
@@ -83,7 +83,7 @@ class BackupCopies:
 
     # --- taking a copy ----------------------------------------------------------------------------
 
-    def may_volunteer(self, record: Record) -> Verdict:
+    def may_volunteer(self, record: Record) -> Eligibility:
         """Decide whether to download, without an offer, a backup copy for which we are chosen.
 
         Just after our start we may be chosen only because some holders have yet to report, so we wait for
@@ -113,7 +113,7 @@ class BackupCopies:
         chosen_holders = self._wants.chosen_holder_ids(record)
         return self._context.me in chosen_holders
 
-    def ask_for_room(self, record: Record) -> Verdict:
+    def ask_for_room(self, record: Record) -> Eligibility:
         """Decide whether the disk stays within its limits with a backup copy of this version.
 
         A refusal is noted, so that `on_disk_measured` has it reconsidered when there is room.

@@ -29,8 +29,8 @@ from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.choice import Choice, Slot
-from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.protocol.catalog.pointing import Folder, IsThere
+from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.pointing import FolderRules, IsThere
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.policy.eligibility import Refusal
@@ -48,7 +48,7 @@ class _Awaited(NamedTuple):
     needs: tuple[Target, ...]
 
 
-def _is_newer_pointer(record: Record, delivered: Entry | None) -> bool:
+def _is_newer_pointer(record: Record, delivered: DeliveredPath | None) -> bool:
     """Return whether `record` is a later version of a pointer that was delivered, whatever its content.
 
     The versions of a marker, an empty file such as `DONE`, differ only in their target. One made by `publish`
@@ -75,7 +75,7 @@ class DeliveryNeeds:
         self._versions = context.versions
         self._choice = choice
         self._growing = growing
-        self._lacking: dict[tuple[Folder, Slot], _Awaited] = {}
+        self._lacking: dict[tuple[FolderRules, Slot], _Awaited] = {}
         self._demand = context.demand
 
     def clear(self) -> None:
@@ -84,7 +84,13 @@ class DeliveryNeeds:
         self._demand.undelivered.clear()
 
     def on_path_checked(
-        self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
+        self,
+        folder: FolderRules,
+        slot: Slot,
+        has: DeliveredPath | None,
+        links: bool,
+        is_there: IsThere,
+        now: float,
     ) -> Out:
         """Record the state of a path after an attempt to deliver to it, and download the content it needs.
 
@@ -135,7 +141,7 @@ class DeliveryNeeds:
             return False
         return descent(replica, record) is Descent.CONTINUES
 
-    def _is_backlog(self, record: Record, delivered: Entry | None, rule_since: float) -> bool:
+    def _is_backlog(self, record: Record, delivered: DeliveredPath | None, rule_since: float) -> bool:
         """Return whether a version that a folder lacks is from before the folder's time, and may be skipped.
 
         `rule_since` is when the folder's rule first applied, in Unix seconds.

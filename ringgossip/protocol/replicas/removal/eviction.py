@@ -58,7 +58,7 @@ _NEEDS_USER = Claim.UNDELIVERED | Claim.REVOKED_GAMES
 
 
 @dataclass(slots=True, eq=False)
-class _Pending:
+class _PendingEviction:
     """A copy whose eviction is waiting for pledges."""
 
     removal: RemoveCopy
@@ -117,7 +117,7 @@ class Eviction:
         self._serving = context.serving
         self._placement = context.placement
         self._rng = context.rng
-        self._pending: dict[bytes, _Pending] = {}  # evictions that wait for pledges, by version entry
+        self._pending: dict[bytes, _PendingEviction] = {}  # evictions that wait for pledges, by version entry
         self._blocked: dict[Record, _Blocked] = {}  # copies that the last scan could not evict
         self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
         self._share_totals = Survey[dict[str, _ShareSize]]()  # caches the result of `_add_up_share`
@@ -324,7 +324,9 @@ class Eviction:
         if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
             return []
         after_us = frozenset(linked).difference(before_us)
-        self._pending[entry_of(record)] = _Pending(removal, now + _TIMEOUT, asked={}, after_us=after_us)
+        self._pending[entry_of(record)] = _PendingEviction(
+            removal, now + _TIMEOUT, asked={}, after_us=after_us
+        )
         return self._request_pledges(removal, linked, now)
 
     def _request_pledges(self, removal: RemoveCopy, stand_ins: dict[PeerId, StandIn], now: float) -> Out:
@@ -332,7 +334,7 @@ class Eviction:
         entry = entry_of(removal.record)
         eviction = self._pending.get(entry)
         if eviction is None or eviction.removal != removal or now >= eviction.until:
-            eviction = _Pending(removal, until=now + _TIMEOUT, asked={})
+            eviction = _PendingEviction(removal, until=now + _TIMEOUT, asked={})
             self._pending[entry] = eviction
         if removal.cause is Cause.KEEP and self._rules.myself().enrolled:
             eviction.needs_enrolled = self._has_enrolled_keeper(removal.record, stand_ins)

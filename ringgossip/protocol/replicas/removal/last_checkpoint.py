@@ -31,7 +31,7 @@ from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.context import Context
 
 
-class _Search(NamedTuple):
+class _SuccessorSearch(NamedTuple):
     """A cached search for the checkpoint that replaces an expired one."""
 
     inputs: object  # the key of the cache
@@ -47,7 +47,7 @@ class LastCheckpoints:
         self._inventory = context.inventory
         self._wants = context.wants
         self._versions = context.versions
-        self._last_search: _Search | None = None
+        self._last_search: _SuccessorSearch | None = None
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether `newest: N` or a mirror has expired a replica, and nothing here replaces it yet."""
@@ -140,10 +140,10 @@ class LastCheckpoints:
             later = self._later_in_series(record, skip=names)
             if later is not None:
                 files = [later]
-        self._last_search = _Search(inputs, files, is_named_save)
+        self._last_search = _SuccessorSearch(inputs, files, is_named_save)
         return files
 
-    def _is_reusable(self, search: _Search, record: Record) -> bool:
+    def _is_reusable(self, search: _SuccessorSearch, record: Record) -> bool:
         """Return whether the result of a search with the same inputs is valid for `record` now."""
         if not all(self._inventory.holds(file) for file in search.files):
             return False

@@ -1,7 +1,7 @@
 """What a node's own users request, and how urgent its downloads are."""
 
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.download_order import Lane, rank_of
+from ringgossip.protocol.policy.download_order import SizeClass, rank_of
 from ringgossip.simulation.world import PeerSpec
 from tests.helpers.cores import ask
 from tests.protocol.placement_worlds import core, placed, published, together
@@ -29,7 +29,7 @@ def test_backup_copies_are_requested_after_all_that_is_wanted() -> None:
     assert demand.priority_of(backup) == "background"
     assert demand.rank(backup) > max(rank_of(kind, "background") for kind in KINDS)
     demand.request(key, 2, "critical")  # as a drain does
-    assert (demand.priority_of(backup), demand.rank(backup, Lane.BULK)) == (
+    assert (demand.priority_of(backup), demand.rank(backup, SizeClass.BULK)) == (
         "critical",
         rank_of("games", "critical"),
     )

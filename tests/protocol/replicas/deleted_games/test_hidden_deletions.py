@@ -7,7 +7,7 @@ from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.deleted_games import extraction, hidden_deletions
 from ringgossip.protocol.replicas.removal.causes import Unmet
 from ringgossip.protocol.routine.announcing import only_content_changed
-from ringgossip.storage.incoming.changed_replicas import Kept, Verdict, judge
+from ringgossip.storage.incoming.changed_replicas import Kept, ReplicaFate, judge
 from tests.helpers.artifacts import Origin, manifest_of
 from tests.protocol.replicas.deleted_games.cleanup_holder import ROOMY, Holder
 
@@ -123,9 +123,9 @@ def test_trainer_warns_if_it_has_missed_a_whole_turn(missed, is_wanted, warns, m
 @pytest.mark.parametrize(
     ("games", "position", "has_room", "copies", "last"),
     [
-        (3, 0, True, 10, Verdict.COVERED),
-        (1000, -1, True, 9, Verdict.TOO_MANY),
-        (3, 0, False, 0, Verdict.NO_ROOM),
+        (3, 0, True, 10, ReplicaFate.COVERED),
+        (1000, -1, True, 9, ReplicaFate.TOO_MANY),
+        (3, 0, False, 0, ReplicaFate.NO_ROOM),
     ],
 )
 def test_changed_replicas_cost_one_copy_per_turn_and_do_not_pile_up(games, position, has_room, copies, last):
@@ -133,7 +133,7 @@ def test_changed_replicas_cost_one_copy_per_turn_and_do_not_pile_up(games, posit
     for _ in range(30):
         changed = node.last
         verdict = judge(changed, node.roll(position), kept, has_room=has_room)
-        if verdict is Verdict.KEEP:
+        if verdict is ReplicaFate.KEEP:
             kept.append(Kept(changed.sequence, changed.attrs.deleted_games))
     assert (len(kept), verdict) == (copies, last)
 

@@ -13,7 +13,7 @@ from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from ringgossip.storage.delivery.ledger import Entry
+from ringgossip.storage.delivery.ledger import DeliveredPath
 from tests.helpers.cores import KB, core, give_input, long_world_of
 
 USUAL = RuleSettings(want=("models", "files"), copies=1)
@@ -44,7 +44,7 @@ class Folder:
         return slot.name in self.files and self.files[slot.name].root.hex().startswith(root)
 
     def entry(self, slot):
-        return Entry.of(self.files[slot.name]) if slot.name in self.files else None
+        return DeliveredPath.of(self.files[slot.name]) if slot.name in self.files else None
 
     def run(self, seconds: int) -> None:
         peer = core(self.world, READER)
