@@ -431,7 +431,11 @@ def test_commits_import_nothing_that_observes() -> None:
         r"\.folders\.(mirror|sharing\.(?!reading))|\.node\.sharing\.(?!scanning|skipped|selection)"
     )
     drivers = ("ringgossip.node.publisher", "ringgossip.node.sharing.scanning", "ringgossip.node.commits.")
-    rules = ("ringgossip.folders.commits", "ringgossip.folders.endings", "ringgossip.folders.statements")
+    rules = (
+        "ringgossip.folders.commits",
+        "ringgossip.folders.deletions",
+        "ringgossip.folders.save_manifests",
+    )
     used = [
         name for module in MODULES if module.name.startswith(drivers + rules) for _, name in imports(module)
     ]

@@ -71,5 +71,5 @@ def newest_until(modified: Mapping[str, int], limit: int) -> str | None:
 
 
 def is_saved_pointer(record: Record) -> bool:
-    """Return whether a mirror has taken a small file of a save for a pointer (`statements.py`)."""
+    """Return whether a mirror has taken a small file of a save for a pointer (`save_manifests.py`)."""
     return bool(record.attrs.partners) and record.attrs.versions == KEPT_VERSIONS

@@ -125,7 +125,7 @@ class VersionAttributes(NamedTuple):
         published_at: Unix milliseconds; 0: unknown.
         modified_ns: The mtime of the source, or of a folder's newest file; 0: unknown.
         preexisting: The source was already there when its shared folder was first scanned.
-        anchor: Marks a routine version (`protocol/routine/`), and names the last one that was not.
+        anchor: Marks a routine version (`protocol/live_updates/`), and names the last one that was not.
 
     Expiry and other ends:
         lifetime: Seconds from `published_at` until the artifact expires; 0: never.
@@ -150,7 +150,7 @@ class VersionAttributes(NamedTuple):
         none.
             Unlike `since`, it stays when a mirror ends the name. In a draft, any value but 0 requests that.
         went_back_from, went_back_at: The version that an older file replaced, and when:
-            `protocol/catalog/going_back.py`.
+            `protocol/catalog/reverted_models.py`.
 
     Offloads, after which the author has no file:
         offloaded: No later version replaces this one. Games have epochs instead.
@@ -440,7 +440,7 @@ class Record:
 
     @property
     def is_routine(self) -> bool:
-        """Whether it only continues a live file, and is not gossiped (`protocol/routine/`)."""
+        """Whether it only continues a live file, and is not gossiped (`protocol/live_updates/`)."""
         return self.attrs.anchor != 0 and KINDS[self.kind].live
 
     @property

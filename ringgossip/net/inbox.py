@@ -13,8 +13,8 @@ from typing import Protocol
 import trio
 
 from ringgossip.content import planes
+from ringgossip.content.chunk_ranges import RunDamaged
 from ringgossip.content.chunks import looks_compressed
-from ringgossip.content.runs import RunDamaged
 from ringgossip.identity import PeerId
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks

@@ -3,7 +3,7 @@
 A node that has joined, or was restored from the backup of its keys, begins with an empty catalog. Until it
 has compared that with a member's or read the bucket, "no checkpoints" only means that it has heard of none.
 The first machine of a new cluster has nothing to learn. The state survives restarts.
-`protocol/catalog/newcomers.py` says which comparisons count.
+`protocol/catalog/catch_up.py` says which comparisons count.
 """
 
 from pathlib import Path
@@ -15,7 +15,7 @@ from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
 from ringgossip._base.paths import exists, is_dir
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.newcomers import ABILITIES, CatchUp
+from ringgossip.protocol.catalog.catch_up import ABILITIES, CatchUp
 from ringgossip.protocol.flag_rows import Newcomer, newcomer, store_authority, store_newcomer
 
 _POLL: Final = 0.5

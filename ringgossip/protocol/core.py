@@ -167,7 +167,8 @@ class SendChunk:
     With `accepts_planes`, byte planes that are already encoded may be sent instead. With `try_planes`, the
     link is also slow enough to encode them.
 
-    With a `count` above 1 the body is a run (`content/runs.py`) of `length` bytes, and never compressed.
+    With a `count` above 1 the body is a run (`content/chunk_ranges.py`) of `length` bytes, and never
+    compressed.
     """
 
     peer: PeerId
@@ -884,7 +885,7 @@ class Draft:
     deletion: Deletion = NO_DELETION
     is_undated: bool = False  # It may be an old copy with a new file time, so it must displace nothing.
     follows_ns: int | None = None  # the mtime of the model that its shared folder had before; 0 for none
-    has_runs: bool = False  # A job saves it, which resumes after each start: `catalog/going_back.py`.
+    has_runs: bool = False  # A job saves it, which resumes after each start: `catalog/reverted_models.py`.
     is_overwritten: bool = False  # A scan saw a program write the file, so it is a save whatever its bytes.
 
 

@@ -50,7 +50,7 @@ from ringgossip.storage.files.openers import is_on_volume
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
 from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.fresh import is_fresh, read_base, read_fresh
+from ringgossip.storage.holdings.recently_hashed import is_fresh, read_base, read_fresh
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
 from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
@@ -73,9 +73,9 @@ from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.published.sources import Sources, is_given_up
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.helper import SnapshotHelper, is_large
-from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.snapshots.samples import Sample
+from ringgossip.storage.snapshots.snapshot_store import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.upkeep.adoption import UnindexedFiles
 from ringgossip.storage.upkeep.probe import VolumeCapabilities, probe
 from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
@@ -234,8 +234,8 @@ class Store:
         """Lock and open the store in the folder `data`, creating it if needed.
 
         `shared` means that other machines read our files directly. Snapshots of live databases of at least
-        `changes_from` bytes are stored as deltas (`snapshots/keeping.py`), unless the store is shared or
-        `whole` requests snapshots that can be opened.
+        `changes_from` bytes are stored as deltas (`snapshots/snapshot_store.py`), unless the store is shared
+        or `whole` requests snapshots that can be opened.
 
         Raises `StoreError` if another process holds the lock, or on a disk error. A damaged index is moved
         aside and treated as lost: a new one is created, and the files in `replicas/` are verified again as

@@ -42,8 +42,8 @@ def test_readme_commands_on_moosefs(disk):
 def test_tracker_misses_no_page_on_a_private_moosefs():
     tests = [
         "tests/storage/snapshots/test_wal_tracker.py",
-        "tests/storage/snapshots/test_following.py::test_random_writers_give_only_committed_states",
-        "tests/storage/snapshots/test_following.py::test_version_at_rest_is_what_a_fresh_connection_reads",
+        "tests/storage/snapshots/test_wal_follower.py::test_random_writers_give_only_committed_states",
+        "tests/storage/snapshots/test_wal_follower.py::test_version_at_rest_is_what_a_fresh_connection_reads",
     ]
     script = '"$0" -m pytest -q -m "" --basetemp "$VOLUME/tests" "$@"'
     command = [sys.executable, moosefs.__file__, "sh", "-c", script, sys.executable, *tests]

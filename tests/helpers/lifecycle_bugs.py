@@ -15,9 +15,9 @@ from ringgossip.folders.commits import Commits
 from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
-from ringgossip.protocol.catalog.choice import Choice
-from ringgossip.protocol.catalog.pointing import PointerRules
+from ringgossip.protocol.catalog.pointer_rules import PointerRules
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
+from ringgossip.protocol.catalog.version_choice import Choice
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.peer import PeerCore

@@ -29,7 +29,9 @@ def config(nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[.
     """Configure a peer that treats every database as large, and so stores deltas."""
     monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))
     # A frequent version that changes a tenth of the file would be stored in full.
-    monkeypatch.setattr("ringgossip.storage.snapshots.keeping.LiveDatabases._is_recent", lambda *_: False)
+    monkeypatch.setattr(
+        "ringgossip.storage.snapshots.snapshot_store.LiveDatabases._is_recent", lambda *_: False
+    )
     return lambda collects: PeerConfig(
         cluster="ringrift",
         node="alice",

@@ -464,7 +464,9 @@ async def test_full_snapshot_is_kept_only_in_a_storage_group(config, tmp_path, m
     """Members of a storage group open our snapshot file directly; elsewhere a delta is enough."""
     monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))
     # A frequent version that changes a tenth of the file would be stored in full.
-    monkeypatch.setattr("ringgossip.storage.snapshots.keeping.LiveDatabases._is_recent", lambda *_: False)
+    monkeypatch.setattr(
+        "ringgossip.storage.snapshots.snapshot_store.LiveDatabases._is_recent", lambda *_: False
+    )
     source = large_games(tmp_path / "g.db", 20)
     for group in (None, "nfs"):
         settings = replace(config("alice"), storage_group=group, data=tmp_path / str(group))

@@ -4,7 +4,7 @@ import pytest
 import yaml
 
 from ringgossip.errors import ConfigError
-from ringgossip.folders import statements
+from ringgossip.folders import save_manifests
 from ringgossip.folders.mirror.holds import Holds
 from ringgossip.simulation.stories.schema import story_of
 from tests.helpers.lifecycle_stories import Ending, play, short
@@ -42,7 +42,7 @@ def test_save_that_is_published_without_partners_is_counted(monkeypatch: pytest.
         workload: [checkpoints: {{{IN_PLACE}, saves: 1}}]
     """
     play(story)
-    monkeypatch.setattr(statements, "pack_save", lambda *_, **__: {})
+    monkeypatch.setattr(save_manifests, "pack_save", lambda *_, **__: {})
     assert play(story, wrong_groupings=1).run.measures["wrong_groupings"] == 1
 
 

@@ -5,7 +5,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
 
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.version_choice import Slot
 
 _BACKLOG: Final = 128  # With more dirty slots than this, `pick` favours new files.
 

@@ -5,8 +5,8 @@ from typing import Protocol
 from ringgossip.config import DeliverRule
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath, Entries
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.peer.queries import Queries
 
 

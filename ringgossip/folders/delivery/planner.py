@@ -39,9 +39,9 @@ from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
 from ringgossip.folders.delivery.scored_folders import ListingOf, ScoredFolders
 from ringgossip.folders.delivery.sidecars import SidecarDeliveries
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, DeliveredPath, Entries
-from ringgossip.protocol.catalog.pointing import first_usable
+from ringgossip.protocol.catalog.pointer_rules import first_usable
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 

@@ -12,8 +12,8 @@ from ringgossip.content.named_paths import is_within, named_path
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
 from ringgossip.folders.delivery.folder import FolderInterface
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 
 
 class PointerDeliveries:

@@ -10,8 +10,8 @@ from posixpath import basename, splitext
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 
 
 class Renames:

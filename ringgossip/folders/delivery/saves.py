@@ -33,8 +33,8 @@ from ringgossip.content.steps import numbered_folders
 from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.folders.delivery.steps import FolderSteps
 from ringgossip.folders.delivery.versions import FolderVersions
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.catalog.version_choice import Slot
 
 _SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
 _TORN_SECONDS: Final = 60.0  # until a file of a torn save may go ahead

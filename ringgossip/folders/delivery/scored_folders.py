@@ -14,8 +14,8 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.filters import fits
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.peer.queries import Queries
 
 ListingOf = Callable[[Record], Listing | None]  # returns the files of a folder that this node stores

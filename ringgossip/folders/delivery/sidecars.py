@@ -9,8 +9,8 @@ from typing import NamedTuple
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to
 from ringgossip.folders.delivery.folder import FolderInterface
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot
 
 _BUNDLE_SECONDS = 30.0  # how long a new version waits for sidecars that are being downloaded or searched for
 _SIDECAR_SECONDS = 3.0  # how long it waits if we only know that another version has sidecars

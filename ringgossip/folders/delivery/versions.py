@@ -26,8 +26,8 @@ from ringgossip.content.saves import Partners, WholeSaves, is_committed, partner
 from ringgossip.content.shards import index_of, partners_by_index
 from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.folders.delivery.steps import FolderSteps, Obstacle
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.catalog.version_choice import Slot
 
 
 class FolderVersions:

@@ -20,7 +20,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record, publication_of
-from ringgossip.folders.endings import is_abandoned, is_protected
+from ringgossip.folders.deletions import is_abandoned, is_protected
 from ringgossip.folders.mirror.replacing import Replacement
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling

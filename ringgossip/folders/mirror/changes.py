@@ -17,8 +17,8 @@ from typing import NamedTuple
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.signature import Signature
 from ringgossip.content.order import pattern_of
-from ringgossip.folders.mirror.bystanders import ChangeHistory
-from ringgossip.folders.mirror.usual import MAX_PATTERNS, Shape, shape_of
+from ringgossip.folders.mirror.expected_files import MAX_PATTERNS, Shape, shape_of
+from ringgossip.folders.mirror.unrelated_files import ChangeHistory
 from ringgossip.folders.sharing.folders import PARTLY_DELETED
 from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.folders.sharing.settling import Settling

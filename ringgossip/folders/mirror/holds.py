@@ -20,10 +20,10 @@ from itertools import filterfalse
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.order import pattern_of
 from ringgossip.folders.mirror.changes import FileChanges
-from ringgossip.folders.mirror.learning import Learner
+from ringgossip.folders.mirror.expected_files import MAX_PATTERNS, Shape, last_part, total
 from ringgossip.folders.mirror.save import Save
+from ringgossip.folders.mirror.save_examples import Learner
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import MAX_PATTERNS, Shape, last_part, total
 from ringgossip.folders.sharing.settling import Settling
 
 

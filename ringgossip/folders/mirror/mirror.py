@@ -21,8 +21,8 @@ Files that were saved together and deleted together get one `Replacement`, whose
 table. Each name still gets its own withdrawal: expiring everything up to `step-5.pt` would also end an older
 checkpoint that the trainer keeps as its best.
 
-`absences.py` finds the deleted files, `judging.py` gives the verdicts, and `own_copies.py` says when our copy
-is idle. `MirrorReport.hold` decides nothing: it only notes for `status` why a name stays.
+`absences.py` finds the deleted files, `deletion_policy.py` gives the verdicts, and `own_copies.py` says when
+our copy is idle. `MirrorReport.hold` decides nothing: it only notes for `status` why a name stays.
 """
 
 import math
@@ -34,9 +34,9 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import folders_above, mirror_series
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
-from ringgossip.folders.endings import Replaced, end_of
+from ringgossip.folders.deletions import Replaced, end_of
 from ringgossip.folders.mirror.absences import Absences
-from ringgossip.folders.mirror.judging import DeletionPolicy
+from ringgossip.folders.mirror.deletion_policy import DeletionPolicy
 from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, REASONS, MirrorReport
 from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_save
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState

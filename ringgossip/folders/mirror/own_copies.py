@@ -17,7 +17,7 @@ from typing import Final
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.absences import GRACE, Absences
-from ringgossip.folders.mirror.judging import DeletionPolicy
+from ringgossip.folders.mirror.deletion_policy import DeletionPolicy
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.save import by_quiet_moments
 from ringgossip.folders.sharing.settling import Settling

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from ringgossip.content.order import folders_above, pattern_of, position
 from ringgossip.content.parts import BULK, is_thinner
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.usual import Shape, shape_of
+from ringgossip.folders.mirror.expected_files import Shape, shape_of
 
 
 class ReplacementState(IntEnum):

@@ -13,14 +13,14 @@ import math
 from collections.abc import Mapping
 
 from ringgossip.folders.mirror.changes import FileChanges
-from ringgossip.folders.mirror.learning import Learner
+from ringgossip.folders.mirror.expected_files import Shape, total
 from ringgossip.folders.mirror.save import (
     LONGEST_WAIT,
     Save,
     by_quiet_moments,
 )
+from ringgossip.folders.mirror.save_examples import Learner
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import Shape, total
 from ringgossip.folders.sharing.settling import Settling
 
 

@@ -27,7 +27,7 @@ from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.steps import WHOLE_STEP, Step, Steps, numbered_folders
-from ringgossip.folders.mirror.usual import ExpectedFiles, shape_of
+from ringgossip.folders.mirror.expected_files import ExpectedFiles, shape_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer.queries import Queries
 

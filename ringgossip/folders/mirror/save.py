@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from ringgossip.content.saves import MAX_SAVE_FILES
-from ringgossip.folders.mirror.rhythm import SaveBoundaries
-from ringgossip.folders.mirror.usual import Shape, total
+from ringgossip.folders.mirror.expected_files import Shape, total
+from ringgossip.folders.mirror.save_boundaries import SaveBoundaries
 
 LONGEST_WAIT: Final = 60.0  # seconds for which a save waits for a missing file, or for a quiet moment
 

@@ -15,7 +15,7 @@ Each scan passes through these modules, which work on the state in `unsent.py`:
 | `changes.py` | which files have changed, and which are no part of any save |
 | `restarts.py` | which files from before the start were saved together |
 | this one | whether a change continues the current save, or begins the next |
-| `learning.py` | which saves are examples of what is usual |
+| `save_examples.py` | which saves are examples of what is usual |
 | `holds.py` | which files stay behind with a truncated one |
 | `schedule.py` | what is sent now |
 
@@ -30,13 +30,13 @@ from itertools import filterfalse
 from ringgossip.content.order import folders_above
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.changes import FileChanges
+from ringgossip.folders.mirror.expected_files import Shape, total
 from ringgossip.folders.mirror.holds import Holds
-from ringgossip.folders.mirror.learning import Learner
 from ringgossip.folders.mirror.restarts import EarlierSaves
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch
+from ringgossip.folders.mirror.save_examples import Learner
 from ringgossip.folders.mirror.schedule import Schedule
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import Shape, total
 from ringgossip.folders.sharing.settling import Settling
 
 

@@ -34,6 +34,7 @@ from typing import Final
 from ringgossip._base.text import names_text
 from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.changes import FileChanges
+from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
 from ringgossip.folders.mirror.save import (
     LONGEST_WAIT,
     Save,
@@ -41,7 +42,6 @@ from ringgossip.folders.mirror.save import (
     within_limit,
 )
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import ExpectedFiles, Shape, total
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading
 from ringgossip.folders.sharing.settling import Settling

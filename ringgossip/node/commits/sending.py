@@ -29,9 +29,9 @@ from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState
 from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.commits.copies import PREFIX_BYTES, CommitCopies
-from ringgossip.node.cut_models import Expectation
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.node.truncated_models import Expectation
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.published.prepared import Prepared
 

@@ -22,8 +22,8 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.folders.delivery.planner import Planner
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.folder import DeliveryFolder
 
 _KILL_SECONDS: Final = 2.0  # from SIGTERM to SIGKILL

@@ -24,8 +24,8 @@ from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Order, Unsettled
 

@@ -41,8 +41,8 @@ from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.delivery.second_paths import SecondPaths
 from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.engine import Engine
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.core import Emit
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent

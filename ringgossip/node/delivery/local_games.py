@@ -13,7 +13,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import selection_of
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.equal_files import EqualFiles
 
 

@@ -14,8 +14,8 @@ from ringgossip.folders.delivery.planner import PutVersion
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order, Unsettled

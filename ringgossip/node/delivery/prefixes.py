@@ -25,8 +25,8 @@ from ringgossip.folders.delivery.planner import Planner
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.orders import Orders
 from ringgossip.node.engine import Engine
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import Content
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Unsettled
 

@@ -42,8 +42,8 @@ from ringgossip.node.delivery.overlaps import UNREADABLE
 from ringgossip.node.delivery.users_games import Search, UsersGames
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import selection_of
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order, SourceChanged, Unsettled
 

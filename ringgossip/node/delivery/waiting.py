@@ -22,7 +22,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.problems import THROUGH_ANOTHER_MEMBER
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
 from ringgossip.storage.holdings.table import is_database
 

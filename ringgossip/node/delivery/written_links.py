@@ -2,7 +2,7 @@
 
 A trainer that also plays appends to `games.jsonl`, which is our symlink to a player's replica. If that path
 is shared, the link becomes a plain file of the user's, which is then published. Otherwise the lines are only
-kept and reported. `storage/holdings/written.py` finds and moves them.
+kept and reported. `storage/holdings/appended_lines.py` finds and moves them.
 """
 
 import math
@@ -20,7 +20,7 @@ from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
-from ringgossip.storage.holdings.written import WaitFor
+from ringgossip.storage.holdings.appended_lines import WaitFor
 
 _POLL_INTERVAL: Final = 2.0
 _FLUSH_POLL: Final = 0.1

@@ -35,13 +35,13 @@ from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import assign_target
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.cut_models import Expectation, TruncatedSave
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import OnlyACopy, Outcome, PathTaken, Postponed, Publication
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.stray_wals import StrayWals
+from ringgossip.node.truncated_models import Expectation, TruncatedSave
 from ringgossip.storage.snapshots.helper import PassVoided
 
 _RETRY_SECONDS = 5.0

@@ -32,7 +32,7 @@ from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.node.sharing.held import Held, inode_at
+from ringgossip.node.sharing.open_handles import Held, inode_at
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.sharing.stray_wals import HeldWal
 from ringgossip.problems import Problem, problem

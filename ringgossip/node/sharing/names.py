@@ -25,8 +25,8 @@ from ringgossip.folders.sharing.settling import PublishedFile, Settling
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.preexisting_files import undated
 from ringgossip.node.sharing.selection import selection_of
-from ringgossip.node.sharing.undated import undated
 from ringgossip.storage.published.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.

@@ -17,7 +17,7 @@ from ringgossip.folders.sharing.early import Completeness, is_candidate, is_log
 from ringgossip.folders.sharing.settling import ScanFindings, Seen
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format, read_form
+from ringgossip.node.sharing.file_formats import DATABASES, has_checkpoint_format, read_form
 from ringgossip.node.sharing.listing import FolderTree, parent_of
 from ringgossip.node.sharing.scanning import Findings, OddGames, scan_folder
 from ringgossip.node.sharing.selection import selection_of

@@ -28,11 +28,11 @@ from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dedupe import SharedCopies
-from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.duckdb_wals import DuckDbWals
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.removed_folders import DroppedFolders
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scans import needs_whole_scans
 from ringgossip.node.sharing.sidecars import Sidecars

@@ -21,7 +21,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
-from ringgossip.node.sharing.held import Held
+from ringgossip.node.sharing.open_handles import Held
 from ringgossip.storage.files.disk import bypass_cache, read_bytes
 
 _MAX_PAIRS: Final = 16  # Each takes two descriptors, and may keep the space of a deleted WAL.

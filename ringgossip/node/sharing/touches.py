@@ -8,7 +8,7 @@ like a write, and a touch hides a write.
 import os
 from pathlib import Path
 
-from ringgossip.node.sharing.undated import created_ns
+from ringgossip.node.sharing.preexisting_files import created_ns
 
 
 def was_touched(path: Path, found: os.stat_result) -> bool:

@@ -23,9 +23,9 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.events import Event
-from ringgossip.folders.mirror.cut_shards import cut_shards
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.mirror.truncated_shards import cut_shards
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.folders import (
@@ -43,7 +43,7 @@ from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import PublishBacklog
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.departures import Departures
-from ringgossip.node.sharing.forms import DATABASES
+from ringgossip.node.sharing.file_formats import DATABASES
 from ringgossip.node.sharing.ineffective_patterns import IneffectivePatterns
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames

@@ -26,7 +26,7 @@ from ringgossip.filters import is_excluded
 from ringgossip.folders.sharing.exclusions import excluded_among, splits
 from ringgossip.folders.sharing.folders import ScannedFolder, is_one_version
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.forms import DATABASES, has_checkpoint_format
+from ringgossip.node.sharing.file_formats import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.node.sharing.touches import was_touched

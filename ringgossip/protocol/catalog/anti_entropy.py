@@ -9,8 +9,8 @@ That root excludes the optional sets: kinds that not every release knows, and th
 members that share optional sets exchange those roots when they connect, and periodically afterwards.
 
 Routine versions reach most nodes late on purpose, so probes carry the root of the outline, which ignores them
-(`protocol/routine/outline.py`). A root that matches our outline starts no walk. New links, and the periodic
-rounds of a quiet node, compare exact roots.
+(`protocol/live_updates/outline.py`). A root that matches our outline starts no walk. New links, and the
+periodic rounds of a quiet node, compare exact roots.
 
 A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the models
 late, among many games and ended records. A peer that is far behind is therefore sent listed records first.
@@ -42,7 +42,7 @@ from ringgossip.protocol.core import (
     SendArchived,
 )
 from ringgossip.protocol.links.rate_limits import PeerQuota
-from ringgossip.protocol.routine.outline import Outline
+from ringgossip.protocol.live_updates.outline import Outline
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.wire.messages import (
     CatalogRoot,

@@ -70,7 +70,7 @@ from ringgossip.protocol.catalog.drafts import (
     with_epoch,
     with_offload_mark,
 )
-from ringgossip.protocol.catalog.going_back import may_begin_run, replaces_model, warning, with_way_back
+from ringgossip.protocol.catalog.reverted_models import may_begin_run, replaces_model, warning, with_way_back
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Emit, Out, Persist, Published, PublishRefused

@@ -17,7 +17,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Emit, NeedLink, Out
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
-from ringgossip.protocol.download.supply import SourceAvailability
+from ringgossip.protocol.download.source_availability import SourceAvailability
 from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand

@@ -1,10 +1,10 @@
 """Incoming chunks: whether to accept each, and what follows once it is stored, or is not.
 
 A chunk is accepted even after its request has been reassigned, as long as we still lack it. A run
-(`content/runs.py`) is accepted if any of its chunks is.
+(`content/chunk_ranges.py`) is accepted if any of its chunks is.
 """
 
-from ringgossip.content.runs import chunks_in_body
+from ringgossip.content.chunk_ranges import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, Out
@@ -13,8 +13,8 @@ from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.source_availability import SourceAvailability
 from ringgossip.protocol.download.sources import ChunkRequest, ChunkSource
-from ringgossip.protocol.download.supply import SourceAvailability
 
 
 def _expected_length(pending: ChunkRequest, index: int) -> int | None:

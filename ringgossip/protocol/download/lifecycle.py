@@ -30,8 +30,8 @@ from ringgossip.protocol.download.download_queue import QueueEntry
 from ringgossip.protocol.download.pull import ASKING, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.source_availability import SourceAvailability
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.supply import SourceAvailability
 from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand

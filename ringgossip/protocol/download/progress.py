@@ -8,7 +8,7 @@ from ringgossip.kinds import files_text
 from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.slots import Slots
-from ringgossip.protocol.download.supply import NO_HOLDER, SourceAvailability
+from ringgossip.protocol.download.source_availability import NO_HOLDER, SourceAvailability
 
 _DISK = "this node's disk"
 

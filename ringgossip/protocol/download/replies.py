@@ -9,8 +9,8 @@ from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import ALL, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.source_availability import SourceAvailability
 from ringgossip.protocol.download.sources import ChunkSource, HolderSearch
-from ringgossip.protocol.download.supply import SourceAvailability
 from ringgossip.wire.messages import EXCLUDED_FROM, Busy, Have, HaveMore, Message, NoChunks, Page
 
 _WITHHELD = 60.0  # seconds until a peer that excludes us from a kind is asked for it again

@@ -28,8 +28,8 @@ from ringgossip.protocol.download.pull import ALL, ASKING, Phase, Pull
 from ringgossip.protocol.download.replies import Replies
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.source_availability import BucketSource, SourceAvailability
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.supply import BucketSource, SourceAvailability
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import TokenBucket

@@ -19,9 +19,9 @@ from ringgossip.identity.extension import Extension
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem
 from ringgossip.protocol.bucket.jobs import Result
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
-from ringgossip.protocol.catalog.pointing import FolderRules, IsThere
+from ringgossip.protocol.catalog.pointer_rules import FolderRules, IsThere
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.core import (
     BY_BULK,
     Cause,

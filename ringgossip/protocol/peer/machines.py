@@ -30,11 +30,11 @@ from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.archiving import Archiving
 from ringgossip.protocol.catalog.authorship import Authorship
-from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.retirements import Retirements
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.catalog.series import Series
+from ringgossip.protocol.catalog.version_choice import Choice
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
@@ -52,6 +52,10 @@ from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, Refusal
 from ringgossip.protocol.key_rotation import KeyRotation
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.connections import Dialing, Overlay, Unsent
+from ringgossip.protocol.live_updates.announcing import Announcing
+from ringgossip.protocol.live_updates.audience import Audience
+from ringgossip.protocol.live_updates.batches import Batches
+from ringgossip.protocol.live_updates.outline import Outline
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import (
     MemberMetadata,
@@ -64,7 +68,7 @@ from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.spreading import TargetSelection
+from ringgossip.protocol.policy.target_selection import TargetSelection
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -109,10 +113,6 @@ from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.requests.tasks import Tasks
-from ringgossip.protocol.routine.announcing import Announcing
-from ringgossip.protocol.routine.audience import Audience
-from ringgossip.protocol.routine.batches import Batches
-from ringgossip.protocol.routine.outline import Outline
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.protocol.status.explaining import Explainer
 from ringgossip.protocol.status.reports import Reports

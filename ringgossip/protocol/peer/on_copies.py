@@ -9,8 +9,8 @@ them all: `machines.py` shows the class of each, whose module explains it. These
 - `rules.weights` scores peers, for example to choose those that we gossip with or push a version to.
 
 A version is *routine* (`Record.is_routine`) if only the content of a growing file has changed; see
-`protocol/routine/`. `anchor_of` is equal for a non-routine version and all the routine ones that follow it.
-`replicas/holdings/claims.py` explains the *claims* that keep a copy, and the *causes* that remove one.
+`protocol/live_updates/`. `anchor_of` is equal for a non-routine version and all the routine ones that follow
+it. `replicas/holdings/claims.py` explains the *claims* that keep a copy, and the *causes* that remove one.
 """
 
 from ringgossip.config.settings import PRIORITIES

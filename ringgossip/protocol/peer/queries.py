@@ -15,9 +15,9 @@ from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem
-from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.newcomers import Contacts
-from ringgossip.protocol.catalog.pointing import PointerRules
+from ringgossip.protocol.catalog.catch_up import Contacts
+from ringgossip.protocol.catalog.pointer_rules import PointerRules
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.lateness import MissingVersions
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, SYMLINKS, max_streams

@@ -2,7 +2,7 @@
 
 The plans are defined in `ringgossip/strategies.py`. A plan sets how many targets there are, and `weights.py`
 decides which. These functions keep no state, so the strategy `auto` follows changes in the node's role.
-`spreading.py` applies them to the present members.
+`target_selection.py` applies them to the present members.
 """
 
 from collections.abc import Callable, Iterable

@@ -29,6 +29,7 @@ from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Emit, NeedLink, Out, Send, SyncAnswered
 from ringgossip.protocol.links.rate_limits import TokenBucket
+from ringgossip.protocol.live_updates.batches import Batches
 from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
@@ -44,7 +45,6 @@ from ringgossip.protocol.requests.answers import (
     SyncRow,
 )
 from ringgossip.protocol.requests.offers import IN_ONE_OFFER, Fetching, PendingOffers
-from ringgossip.protocol.routine.batches import Batches
 from ringgossip.wire.messages import Offer, RecordsWanted, SyncDone, SyncWanted
 
 # --- syncs ------------------------------------------------------------------------------------

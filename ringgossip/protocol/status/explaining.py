@@ -20,7 +20,7 @@ from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
-from ringgossip.protocol.download.supply import NO_HOLDER
+from ringgossip.protocol.download.source_availability import NO_HOLDER
 from ringgossip.protocol.policy.census import WantedBecause
 from ringgossip.protocol.policy.eligibility import Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.weights import push_weight

@@ -8,7 +8,7 @@ artifact that it may read; `download/lifecycle.py` ensures that it cannot simply
 
 Little is granted ahead: two chunks per link, or 20 ms of its throughput. That keeps scheduling decisions
 late, and control messages never wait behind a queue of chunks. For the same reason a run of uncompressed
-chunks (`content/runs.py`) holds at most 10 ms of throughput.
+chunks (`content/chunk_ranges.py`) holds at most 10 ms of throughput.
 """
 
 from bisect import insort
@@ -19,10 +19,10 @@ from ringgossip._base.bit_set import BitSet, set_of
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import Budget
+from ringgossip.content.chunk_ranges import MAX_RUN_BYTES
 from ringgossip.content.chunks import HASH_BYTES, TINY_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
 from ringgossip.content.record import Record
-from ringgossip.content.runs import MAX_RUN_BYTES
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS

@@ -19,7 +19,7 @@ The urgency is `QueuedChunk.level`. Within one requester's queue, chunks of the 
 these three.
 
 A *run* is several adjacent chunks of one request that are sent as one body, to save system calls
-(`content/runs.py`).
+(`content/chunk_ranges.py`).
 
 Sources: for 2, start-time fair queueing (Goyal, Vin, Cheng 1996). For 3, rarest first comes within two rounds
 of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.

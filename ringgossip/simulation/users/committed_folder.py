@@ -10,7 +10,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.saves import SavedFile
 from ringgossip.folders.commits import Commit, Commits, FileState
-from ringgossip.folders.statements import SaveStatements
+from ringgossip.folders.save_manifests import SaveStatements
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.users.user import User

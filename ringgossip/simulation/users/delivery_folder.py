@@ -10,8 +10,8 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath, Entries, may_append
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import EPOCH, VERB

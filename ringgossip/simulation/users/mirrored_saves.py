@@ -11,9 +11,9 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.saves import SavedFile
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
+from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling
-from ringgossip.folders.statements import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore

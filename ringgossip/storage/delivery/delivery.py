@@ -29,6 +29,7 @@ from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Delivered
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
+from ringgossip.storage.delivery.consumed_paths import ConsumedPaths
 from ringgossip.storage.delivery.contents import (
     begins_with,
     copy_file,
@@ -45,7 +46,6 @@ from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.delivery.swapping import is_open_for_writing
-from ringgossip.storage.delivery.takings import ConsumedPaths
 from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
 from ringgossip.storage.files.disk import Signature, Steps, set_mtime
 from ringgossip.storage.files.folders import list_folder, scan

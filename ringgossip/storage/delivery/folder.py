@@ -15,6 +15,7 @@ from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.adoption import adopt, ledger_file
 from ringgossip.storage.delivery.backup_files import BackupFiles
 from ringgossip.storage.delivery.batch import DeliveryBatch
+from ringgossip.storage.delivery.consumed_paths import ConsumedPaths
 from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.delivery import Delivery
 from ringgossip.storage.delivery.labels import MissingLabels
@@ -26,9 +27,8 @@ from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.delivery.swapping import swap_in
-from ringgossip.storage.delivery.takings import ConsumedPaths
 from ringgossip.storage.files.disk import in_step, sync_folder
-from ringgossip.storage.holdings.written import WrittenReplicas
+from ringgossip.storage.holdings.appended_lines import WrittenReplicas
 
 
 class DeliveryFolder:

@@ -5,8 +5,8 @@ from collections import deque
 from pathlib import Path, PurePosixPath
 
 from ringgossip.content.record import ArtifactKey
-from ringgossip.protocol.catalog.choice import outranks
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
+from ringgossip.protocol.catalog.version_choice import outranks
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked
 from ringgossip.storage.delivery.ownership import Ownership, has_commits, occupied

@@ -79,7 +79,7 @@ class StoredFile:
     descriptors: int = 1  # file descriptors held by its open handle
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     read_at: float = -math.inf  # when its cached handle was last used, likewise
-    fresh_until: float = -math.inf  # see `holdings/fresh.py`; on the monotonic clock
+    fresh_until: float = -math.inf  # see `holdings/recently_hashed.py`; on the monotonic clock
     patched: bool = False  # It was downloaded as deltas of the previous version.
     own_ctime: int = 0  # The ctime that our own last change left; any other means a foreign change.
     rewriting: RLock = field(default_factory=RLock)  # held during an update in place; take `renaming` first

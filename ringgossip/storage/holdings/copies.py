@@ -15,11 +15,11 @@ from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import NoRoom, Signature, remove, rename_if_free, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.stored_files import OpenFiles, StoredFile, StoredFileKind
+from ringgossip.storage.holdings.appended_lines import WrittenReplicas, is_received_lines
 from ringgossip.storage.holdings.changed_predecessors import ChangedPredecessors
 from ringgossip.storage.holdings.links import Links
 from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import StoredFiles, is_database
-from ringgossip.storage.holdings.written import WrittenReplicas, is_received_lines
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.connection import Index
 from ringgossip.storage.index.manifest_cache import ManifestCache

@@ -3,7 +3,7 @@
 `inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the file
 becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest. Otherwise a
 chunk that this process wrote or hashed, or that `incoming/hashed.py` restored, is trusted. A user's own file
-is hashed at every read; `fresh.py` has the one way around that.
+is hashed at every read; `recently_hashed.py` has the one way around that.
 """
 
 import contextlib
@@ -17,9 +17,9 @@ from pathlib import Path
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.clock import monotonic
 from ringgossip._base.text import bytes_text
+from ringgossip.content.chunk_ranges import split_run
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.record import Record
-from ringgossip.content.runs import split_run
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import PASSING, ChunkChanged, ChunkMissing, prefetch, read_at, store_error

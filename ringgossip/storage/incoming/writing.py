@@ -1,8 +1,8 @@
 """Decode a chunk or a run that has arrived, verify it, and write it to its partial file."""
 
 from ringgossip.content import planes
+from ringgossip.content.chunk_ranges import RunDamaged, chunks_in_body, split_run
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
-from ringgossip.content.runs import RunDamaged, chunks_in_body, split_run
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.files.disk import ChunkMissing
 from ringgossip.storage.holdings import Holdings

@@ -30,8 +30,8 @@ from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.helper import is_large
-from ringgossip.storage.snapshots.keeping import LiveDatabases
 from ringgossip.storage.snapshots.samples import Sample
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 _FINISHED_SECONDS = 7 * 86400.0  # A database that is older is not worth the memory for its hashes.
 

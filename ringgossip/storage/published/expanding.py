@@ -13,7 +13,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.unsigned import Unsigned, clear
-from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 
 class Expander:

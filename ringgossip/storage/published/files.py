@@ -30,12 +30,12 @@ from ringgossip.storage.files.hashing import Hashing, hash_file
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.fresh import mark_fresh
+from ringgossip.storage.holdings.recently_hashed import mark_fresh
 from ringgossip.storage.published.opening import open_source, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, report_hashed
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned, clear
-from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 _SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more than reading the file.
 

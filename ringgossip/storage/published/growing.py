@@ -13,7 +13,7 @@ from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
-from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 
 class GrowingReader:

@@ -41,7 +41,7 @@ from ringgossip.storage.published.prepared import Prepared, ProgressCallback, So
 from ringgossip.storage.published.private_copies import PrivateCopies
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
-from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 
 class Publishing:

@@ -43,7 +43,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
-from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases, Snapshot
 
 _MAX_WAITING: Final = 4096  # maximum number of sources prepared but not yet signed
 

@@ -1,7 +1,7 @@
 """Choose how a version of a live database is read and stored. No I/O.
 
-The peer calls `choose_forms` once for a version, by the state of its disk (`keeping.py`). The helper process
-calls `choose_attempt` before each attempt, by what the writer has done so far (`source.py`).
+The peer calls `choose_forms` once for a version, by the state of its disk (`snapshot_store.py`). The helper
+process calls `choose_attempt` before each attempt, by what the writer has done so far (`source.py`).
 """
 
 from dataclasses import dataclass

@@ -8,7 +8,8 @@ A chunk that the writer has overwritten is refused, while the others are still s
 every chunk that differs from a version that is still being downloaded. A receiver therefore gets each chunk
 either from the user's file or from a later overlay, and finishes while the writer goes on.
 
-A new version is an overlay if nothing else fits (`keeping.py`). This module gives up snapshots that do fit.
+A new version is an overlay if nothing else fits (`snapshot_store.py`). This module gives up snapshots that do
+fit.
 """
 
 import contextlib
@@ -28,7 +29,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, li
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.snapshots.changes import MAX_SHARE
-from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 SHED_FROM: Final = 32 * 2**20  # A smaller snapshot is worth more as a file that programs can open.
 IDLE_SECONDS: Final = 20.0  # A younger snapshot is likely to be superseded, or about to be opened.

@@ -46,10 +46,9 @@ from ringgossip.storage.files.private_folders import PrivateFolder, stated
 from ringgossip.storage.snapshots.changes import DeltaWriter
 from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
-from ringgossip.storage.snapshots.following import Followed, follow, followed, forget, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
+from ringgossip.storage.snapshots.lockless_sample import peek
 from ringgossip.storage.snapshots.locks import SHARED, lock_owner
-from ringgossip.storage.snapshots.peeking import peek
 from ringgossip.storage.snapshots.roster import FinishedGames, Run, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
@@ -67,6 +66,7 @@ from ringgossip.storage.snapshots.samples import (
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
 from ringgossip.storage.snapshots.state import CommittedState
+from ringgossip.storage.snapshots.wal_follower import Followed, follow, followed, forget, start_follower
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0

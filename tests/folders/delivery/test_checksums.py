@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from ringgossip.folders.delivery.sidecars import SidecarDeliveries
-from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip.protocol.catalog.version_choice import Slot
 from tests.helpers.artifacts import Origin, manifest_of
 
 

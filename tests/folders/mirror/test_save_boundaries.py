@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringgossip.folders.mirror.rhythm import SaveBoundaries
-from ringgossip.folders.mirror.usual import shape_of
+from ringgossip.folders.mirror.expected_files import shape_of
+from ringgossip.folders.mirror.save_boundaries import SaveBoundaries
 
 # Names are written, `-NAME` is deleted, and numbers are pauses. Then: the repeated save, and the next.
 CASES = {

@@ -18,8 +18,8 @@ import ringgossip
 from ringgossip.content.saves import partners_of
 from ringgossip.events import AuthorChanged
 from ringgossip.identity.authority import retire
+from ringgossip.node.sharing.preexisting_files import created_ns
 from ringgossip.node.sharing.touches import was_touched
-from ringgossip.node.sharing.undated import created_ns
 from ringgossip.storage.published.private_copies import PrivateCopies
 from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.scenarios import MODELS, on, problems

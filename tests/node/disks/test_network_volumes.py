@@ -14,7 +14,7 @@ from ringgossip._base import disks
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
 from ringgossip.folders.sharing.settling import Seen
-from ringgossip.node.sharing import held
+from ringgossip.node.sharing import open_handles
 from ringgossip.storage.files.openers import why_readers_are_unknown
 from tests.helpers.virtual.disks import SmallDisks
 from tests.helpers.virtual.files import labels_in
@@ -59,7 +59,7 @@ async def test_last_games_of_a_moved_database_arrive(start: Start, a: Machine, b
 
 @on(**PLAYER_ON_VOLUME)
 async def test_drain_fails_until_a_file_that_cannot_be_followed_is_back(start: Start, a: Machine, b: Machine):
-    with mock.patch.object(held, "is_nfs", return_value=True):
+    with mock.patch.object(open_handles, "is_nfs", return_value=True):
         path = play(a)
         await trio.sleep(15)
         await next_tick()
@@ -76,7 +76,7 @@ async def test_drain_fails_until_a_file_that_cannot_be_followed_is_back(start: S
 async def test_new_file_stands_in_for_an_unfollowed_one_only_if_it_continues_it(
     start: Start, a: Machine, b: Machine
 ):
-    with mock.patch.object(held, "is_nfs", return_value=True):
+    with mock.patch.object(open_handles, "is_nfs", return_value=True):
         path = play(a)
         await trio.sleep(15)
         shutil.copy(play(a), a.work / "copy").rename(path)

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from ringgossip.node.cut_models import Expectation, TruncatedSave, check_save
+from ringgossip.node.truncated_models import Expectation, TruncatedSave, check_save
 from tests.helpers.artifacts import Origin, manifest_of
 
 

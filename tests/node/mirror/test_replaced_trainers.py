@@ -11,7 +11,7 @@ import trio
 from ringgossip.errors import TimedOut
 from ringgossip.folders.delivery.planner import Planner
 from ringgossip.node.sharing import names
-from ringgossip.node.sharing.undated import created_ns, undated
+from ringgossip.node.sharing.preexisting_files import created_ns, undated
 from tests.helpers.mirrors.training import MIRROR, PLAYER, last, train
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.machine import Machine
@@ -298,7 +298,7 @@ def test_copy_stays_undated_after_chmod(tmp_path, monkeypatch):
     (tmp_path / "copied").touch()
     if not created_ns(tmp_path / "copied"):
         pytest.skip("needs birth times")
-    monkeypatch.setattr("ringgossip.node.sharing.undated._SAME_MOMENT", 0)
+    monkeypatch.setattr("ringgossip.node.sharing.preexisting_files._SAME_MOMENT", 0)
     (tmp_path / "copied").chmod(0o600)
     assert undated(tmp_path, ["copied"]) == {"copied"}
 

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from ringgossip.errors import OperationFailed
-from ringgossip.folders.statements import SaveStatements
-from ringgossip.node import cut_models
+from ringgossip.folders.save_manifests import SaveStatements
+from ringgossip.node import truncated_models
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.storage.delivery.ledger import parse_entry
 from tests.helpers.mirrors import distributed_checkpoints as distributed
@@ -43,7 +43,7 @@ async def test_metadata_without_shards_gives_way_to_its_whole_folder(run: Run) -
 
 @on_peers()
 async def test_killed_save_does_not_replace_a_folder_without_parts(run: Run) -> None:
-    with patch.object(cut_models, "parts_of", return_value=b""):
+    with patch.object(truncated_models, "parts_of", return_value=b""):
         await run.save(*full("checkpoint_0"))
     await run.a.stop()
     await restart(run)

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from ringgossip.cli.doctor import check_peer
-from ringgossip.node.sharing import held
+from ringgossip.node.sharing import open_handles
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.scenarios import Start, on
 
@@ -16,7 +16,7 @@ GAMES = {"kind": "games"}
 
 @on(a={"share": [GAMES], "volume": True}, b={"deliver": [GAMES]})
 async def test_cleanup_fails_only_a_drain(start: Start, a: Machine, b: Machine):
-    with mock.patch.object(held, "is_nfs", return_value=True):
+    with mock.patch.object(open_handles, "is_nfs", return_value=True):
         a.programs.recorders.record(path := a.work / "games/one.db", {"games": 2, "wal": True})
         await trio.sleep(15)
         path.unlink()

@@ -16,7 +16,7 @@ from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, 
 from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.core import UseBucket
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import WaitRequest

@@ -10,8 +10,8 @@ from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
 from ringgossip.content.pointers import KEPT_VERSIONS, Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.catalog.choice import Slot, WhenMissing
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
+from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content

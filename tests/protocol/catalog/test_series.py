@@ -8,7 +8,7 @@ from ringgossip.config.settings import RetentionRule
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec

@@ -12,7 +12,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.node_metadata import MemberMetadata
 from ringgossip.protocol.policy.download_order import rank_of
-from ringgossip.protocol.policy.spreading import TargetSelection
+from ringgossip.protocol.policy.target_selection import TargetSelection
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from tests.helpers.cores import give_input, rules_of, wanting_of

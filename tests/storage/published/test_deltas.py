@@ -16,7 +16,7 @@ import pytest
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
-from ringgossip.storage.snapshots import keeping
+from ringgossip.storage.snapshots import snapshot_store
 from ringgossip.storage.store import Store
 from tests.helpers.games import large_games
 from tests.helpers.stores import flip, publish, read_all, record_of
@@ -278,7 +278,7 @@ def test_failed_make_whole_leaves_the_delta_intact(
         if why == "no room":
             monkeypatch.setattr(store._space, "min_free_bytes", 2**60)
         else:
-            monkeypatch.setattr("ringgossip.storage.snapshots.keeping.write_at", full)
+            monkeypatch.setattr("ringgossip.storage.snapshots.snapshot_store.write_at", full)
         with pytest.raises(NoRoom):
             store.expand_delta(record)
     assert store.path_of(record) is None and snapshots(store) == before
@@ -365,7 +365,7 @@ def test_obsolete_delta_file_is_not_kept_for_an_idle_database(
     store.drop(second)
     store._tidy()
     [spare] = store.data.glob("snapshots/*.tmp")
-    later = keeping.monotonic() + keeping.IDLE_SECONDS
-    monkeypatch.setattr(keeping, "monotonic", lambda: later)
+    later = snapshot_store.monotonic() + snapshot_store.IDLE_SECONDS
+    monkeypatch.setattr(snapshot_store, "monotonic", lambda: later)
     store._tidy()
     assert not spare.exists()

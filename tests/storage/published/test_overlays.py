@@ -13,7 +13,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import Record
 from ringgossip.storage import layout
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
-from ringgossip.storage.snapshots import keeping, overlays
+from ringgossip.storage.snapshots import overlays, snapshot_store
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
 from tests.helpers.games import large_games
@@ -159,7 +159,7 @@ def test_delta_needs_room_only_for_its_changes(
     is_delta: bool,
 ) -> None:
     first = publish(store, source, "games")
-    for module in (layout, keeping):
+    for module in (layout, snapshot_store):
         monkeypatch.setattr(module, "free_bytes", lambda _: first.size // 4)
     rewrite(source, games)
     second = publish(store, source, "games", sequence=2)
@@ -170,7 +170,7 @@ def test_delta_needs_room_only_for_its_changes(
 def test_disk_without_room_for_an_overlay_is_reported(
     full: None, store: Store, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeping, "free_bytes", lambda _: CHUNK)
+    monkeypatch.setattr(snapshot_store, "free_bytes", lambda _: CHUNK)
     with pytest.raises(NoRoom):
         publish(store, source, "games")
     assert not stored(store)

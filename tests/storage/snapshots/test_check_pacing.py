@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.snapshots import check_pacing, following, process
+from ringgossip.storage.snapshots import check_pacing, process, wal_follower
 from ringgossip.storage.snapshots.check_pacing import CheckPacer
 
 
@@ -44,7 +44,7 @@ def add_game(tmp_path: Path) -> Iterator[Callable[[], None]]:
     with closing(sqlite3.connect(path, isolation_level=None)) as writer:
         writer.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(game_id INTEGER PRIMARY KEY, body)")
         yield add
-    following.forget(path)
+    wal_follower.forget(path)
 
 
 @pytest.mark.linux
@@ -54,7 +54,7 @@ def test_followed_version_is_checked_only_when_that_is_due(add_game, tmp_path, m
 
     monkeypatch.setattr(check_pacing, "SHARE_OF_CORE", 1e-12)
     add_game()
-    known = following.followed[tmp_path / "games.db"]
+    known = wal_follower.followed[tmp_path / "games.db"]
     if known.report()[0] is not None:
         pytest.skip("databases cannot be followed here")
     monkeypatch.setattr(process, "_check", damaged)
@@ -70,6 +70,6 @@ def test_version_that_reads_the_whole_file_is_always_checked(add_game, tmp_path,
     monkeypatch.setattr(CheckPacer, "is_due", lambda *_: False)
     monkeypatch.setattr(process, "_check", lambda *paths: checked.append(paths) or "ok")
     add_game()
-    following.followed[tmp_path / "games.db"].tracker.miss()
+    wal_follower.followed[tmp_path / "games.db"].tracker.miss()
     add_game()
     assert len(checked) == 2

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.snapshots import damage, following, source
+from ringgossip.storage.snapshots import damage, source, wal_follower
 from ringgossip.storage.snapshots.process import take_snapshot
 
 PAGE = 4096
@@ -32,7 +32,7 @@ def snapshot(
         str(path), f"{path}.{next(numbers)}", chunk_size=1 << 16, max_stall=60, lock_timeout=60,
         check_up_to=0, renewed=False, often=False, earlier="", base=b"", there=b"",
     )  # fmt: skip
-    following.forget(path)
+    wal_follower.forget(path)
 
 
 def write(path: Path, values: list[bytes], then: str = "") -> None:

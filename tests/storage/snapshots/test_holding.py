@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.storage.snapshots import following
+from ringgossip.storage.snapshots import wal_follower
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.wal import read_position
 from tests.helpers.waiting import until
@@ -53,12 +53,12 @@ def helper(path):
 @pytest.fixture
 def stepped(path):
     """A held database whose locks change only when the test calls `step`."""
-    known = following.follow(path)
+    known = wal_follower.follow(path)
     known.acquire()
     known.hold.process.send_signal(signal.SIGSTOP)  # It would release the locks on a slow machine.
     yield known.tracker, lambda: known.hold.step(known.tracker.catch_up)
     known.hold.process.send_signal(signal.SIGCONT)
-    following.forget(path)
+    wal_follower.forget(path)
 
 
 def test_truncation_succeeds_only_after_the_frames_were_read(path, stepped):
@@ -155,7 +155,7 @@ def wait_for_idle_holder(known):
 def test_idle_database_can_be_replaced_before_the_holder_notices(path, stepped, last):
     alone(path, INSERT)
     alone(path, last)
-    wait_for_idle_holder(following.followed[path])
+    wait_for_idle_holder(wal_follower.followed[path])
     other_database(path, 9).replace(path)
     assert alone(path, "PRAGMA integrity_check") == "ok"
     assert alone(path, "SELECT count(*) FROM games") == 9
@@ -167,7 +167,7 @@ def test_pauses_cost_no_pass_and_the_locks_return(path, stepped):
         step()
         alone(path, INSERT)
         assert alone(path, TRUNCATE, timeout=0) == 1
-        wait_for_idle_holder(following.followed[path])
+        wait_for_idle_holder(wal_follower.followed[path])
     tracker.catch_up(None)
     assert tracker.misses == 0
 
@@ -175,7 +175,7 @@ def test_pauses_cost_no_pass_and_the_locks_return(path, stepped):
 def test_wal_is_emptied_when_a_busy_database_is_replaced(path, stepped):
     alone(path, INSERT)
     other_database(path, 9).replace(path)
-    holder = following.followed[path].hold.process
+    holder = wal_follower.followed[path].hold.process
     holder.send_signal(signal.SIGCONT)
     until(lambda: holder.poll() is not None, "the holder to let go")
     assert alone(path, "SELECT count(*) FROM games") == 9
@@ -183,7 +183,7 @@ def test_wal_is_emptied_when_a_busy_database_is_replaced(path, stepped):
 
 def test_games_of_a_new_database_are_not_checkpointed_into_the_old(path, stepped):
     other_database(path, 9).replace(path)
-    holder = following.followed[path].hold.process
+    holder = wal_follower.followed[path].hold.process
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.execute(INSERT)
         holder.send_signal(signal.SIGCONT)

@@ -14,8 +14,8 @@ from ringgossip.content.order import is_mirrored
 from ringgossip.content.record import Record
 from ringgossip.content.saves import is_committed, members_of
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, is_rollback
+from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import versions
 from ringgossip.protocol.requests.answers import KeptVersion

@@ -16,8 +16,8 @@ from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_l
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET
-from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import on_own_records
 from ringgossip.protocol.peer.machines import Machines

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from ringgossip._base.text import command_for, rollback_command
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
+from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import versions
 from ringgossip.protocol.requests.tasks import Task

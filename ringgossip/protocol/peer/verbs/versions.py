@@ -14,7 +14,7 @@ from ringgossip.errors import TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
+from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs.wait import (

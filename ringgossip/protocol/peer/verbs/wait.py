@@ -12,14 +12,14 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
-from ringgossip.protocol.catalog.choice import ANY_AUTHOR, Slot
+from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
+from ringgossip.protocol.live_updates.batches import FOLLOW_SECONDS
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.policy.rules import OVERDUE
 from ringgossip.protocol.requests.answers import Arrived, RollbackRequest, VersionsRequest, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
-from ringgossip.protocol.routine.batches import FOLLOW_SECONDS
 
 # For up to this many seconds after startup, a request first waits for a comparison of catalogs.
 FIRST_EXCHANGE: Final = 10.0

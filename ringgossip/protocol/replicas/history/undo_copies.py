@@ -7,7 +7,7 @@ copy*, for `versions`, `wait --version` and `rollback`. An undo copy is one of t
 
 - An overwritten version. `holdings/inventory.py` chooses these (`Claim.UNDO`): the previous version of each
   name, the version that an older file replaced, and the last version before each of the author's latest
-  restarts (`protocol/catalog/going_back.py`).
+  restarts (`protocol/catalog/reverted_models.py`).
 - A deleted file. The author announces the deletion with an *end*: a record that has `withdrawn` set. We then
   *set aside* our copy: it stays in the store, but is no longer delivered. When the trainer later deletes
   `step-200.pth`, that file *displaces* `step-100.pth` as the undo copy of their *series* (the checkpoints

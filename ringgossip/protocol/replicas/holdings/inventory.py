@@ -27,7 +27,7 @@ from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
-from ringgossip.protocol.catalog.going_back import ends_of_runs
+from ringgossip.protocol.catalog.reverted_models import ends_of_runs
 from ringgossip.protocol.core import NEVER, Cause, Finalise
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking
 

@@ -30,7 +30,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Choice
+from ringgossip.protocol.catalog.version_choice import Choice
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.holdings.claims import Claim

@@ -28,9 +28,9 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.choice import Choice, Slot
 from ringgossip.protocol.catalog.delivered import DeliveredPath
-from ringgossip.protocol.catalog.pointing import FolderRules, IsThere
+from ringgossip.protocol.catalog.pointer_rules import FolderRules, IsThere
+from ringgossip.protocol.catalog.version_choice import Choice, Slot
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.policy.eligibility import Refusal

@@ -22,7 +22,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.authorship import Authorship
-from ringgossip.protocol.catalog.choice import Choice
+from ringgossip.protocol.catalog.version_choice import Choice
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.holdings.claims import NEEDS_OWN_FILE, Claim, blocking, claims_text

@@ -8,7 +8,7 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import VersionAttributes
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.core import Cause, Persist
 from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.replicas.deleted_games import extraction

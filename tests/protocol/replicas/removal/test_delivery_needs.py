@@ -10,7 +10,7 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Keep
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
-from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.storage.delivery.ledger import DeliveredPath

@@ -16,10 +16,10 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
+from ringgossip.protocol.live_updates.audience import Audience
+from ringgossip.protocol.live_updates.outline import Outline
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions
-from ringgossip.protocol.routine.audience import Audience
-from ringgossip.protocol.routine.outline import Outline
 from ringgossip.wire.messages import Batch, BatchWanted, RecordsWanted
 
 FOLLOW_SECONDS: Final = 10  # A caller that waits for longer renews this after half the time.

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.folders.mirror.usual import ExpectedFiles, last_part, shape_of
+from ringgossip.folders.mirror.expected_files import ExpectedFiles, last_part, shape_of
 
 FULL = "step-1/rank0 step-1/rank1 latest"
 THIN = "step-2/rank0"

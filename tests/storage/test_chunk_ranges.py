@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content.runs import RunDamaged
+from ringgossip.content.chunk_ranges import RunDamaged
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
 from tests.helpers.stores import content, fill, flip, manifest_of, receive, record_of

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from ringgossip.config.settings import Budget
-from ringgossip.content.runs import chunks_in_body
+from ringgossip.content.chunk_ranges import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, LinkId, Out, Send, SendChunk
 from ringgossip.protocol.replicas.holdings.inventory import Inventory

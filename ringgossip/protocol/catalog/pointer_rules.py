@@ -11,9 +11,9 @@ from ringgossip.content.order import Stamped, is_older, latest, precedence
 from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Choice, Slot, WhenMissing
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.catalog.version_choice import Choice, Slot, WhenMissing
 from ringgossip.protocol.context import Context
 
 # Returns whether a target is delivered on this node, or no rule here delivers it.

@@ -9,7 +9,7 @@ from random import Random
 import msgpack
 import pytest
 
-from ringgossip.content.kinds.endings import lacks_end
+from ringgossip.content.kinds.end_markers import lacks_end
 
 WEIGHTS = Random(0).randbytes(20_000)
 

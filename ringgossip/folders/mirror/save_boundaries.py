@@ -17,7 +17,7 @@ from collections.abc import Container
 from itertools import islice
 from typing import Final
 
-from ringgossip.folders.mirror.usual import Shape, total
+from ringgossip.folders.mirror.expected_files import Shape, total
 
 _REMEMBERED: Final = 256  # scans that found a change
 _BETWEEN_SAVES: Final = 0.7  # A pause of at least this fraction of the longest one separates two saves.

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.folders.endings import Replaced, end_of
+from ringgossip.folders.deletions import Replaced, end_of
 from tests.helpers.artifacts import Origin, manifest_of
 
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from ringgossip.config import PeerConfig
-from ringgossip.content.runs import MAX_RUN_BYTES
+from ringgossip.content.chunk_ranges import MAX_RUN_BYTES
 from ringgossip.identity import Address
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.net.path import RoundTripTime

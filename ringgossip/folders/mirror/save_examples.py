@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.changes import FileChanges
+from ringgossip.folders.mirror.expected_files import ExpectedFiles
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.folders.mirror.unsent import Unsent
-from ringgossip.folders.mirror.usual import ExpectedFiles
 from ringgossip.folders.sharing.settling import Settling
 
 

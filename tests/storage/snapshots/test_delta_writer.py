@@ -11,7 +11,7 @@ import pytest
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.files.disk import copy_range
-from ringgossip.storage.snapshots import following, process
+from ringgossip.storage.snapshots import process, wal_follower
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.changes import DeltaWriter
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
@@ -259,7 +259,7 @@ def test_full_copy_is_made_without_a_direct_sqlite_reader(
     target = tmp_path / "copy"
     monkeypatch.delattr(DeltaWriter, "gather")
     process.take_snapshot(str(source), str(target), CHUNK, 1.0, 1.0, 0, False, False, "", b"", b"")
-    following.forget(source)
+    wal_follower.forget(source)
     assert target.stat().st_size == source.stat().st_size
 
 

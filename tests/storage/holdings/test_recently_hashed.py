@@ -12,7 +12,7 @@ from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.protocol.core import SendChunk
 from ringgossip.storage.files.disk import ChunkChanged, Signature
-from ringgossip.storage.holdings import fresh, reader
+from ringgossip.storage.holdings import reader, recently_hashed
 from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
 from tests.helpers.stores import MIB, content, flip, publish
@@ -25,7 +25,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     monkeypatch.setattr(files, "clone", lambda *_: False)
     monkeypatch.setattr(files, "has_writer", lambda _: False)
     monkeypatch.setattr(Signature, "is_settled", lambda *_: True)
-    monkeypatch.setattr(fresh, "monotonic", lambda: 0.0)
+    monkeypatch.setattr(recently_hashed, "monotonic", lambda: 0.0)
     with Store.open(tmp_path / "data") as opened:
         yield opened
 
@@ -68,7 +68,7 @@ def test_write_that_restores_the_mtime_is_found_at_once(store: Store, model: Pat
 
 def test_silent_damage_is_found_after_a_minute(store: Store, rotten: bytes, monkeypatch) -> None:
     assert sent(store, rotten) is not None
-    monkeypatch.setattr(fresh, "monotonic", lambda: fresh.FRESH_SECONDS)
+    monkeypatch.setattr(recently_hashed, "monotonic", lambda: recently_hashed.FRESH_SECONDS)
     assert sent(store, rotten) is None
 
 
@@ -122,7 +122,7 @@ def test_delta_of_a_fresh_file_is_made_once_and_without_hashing(store, model, mo
     root, cache = next_step(store, model), CompressedChunks()
     monkeypatch.setattr(reader, "hash_bytes", None)
     assert received(store, root, cache) == (NEXT[MIB:], True)
-    monkeypatch.setattr(fresh, "read_at", None)
+    monkeypatch.setattr(recently_hashed, "read_at", None)
     assert received(store, root, cache) == (NEXT[MIB:], True)
 
 
@@ -137,5 +137,5 @@ def test_delta_of_silent_damage_is_not_served_after_a_minute(store, model, rotte
     root, cache = next_step(store, model), CompressedChunks()
     flip(model, MIB + 100)
     assert received(store, root, cache)[0] not in (b"", NEXT[MIB:])
-    monkeypatch.setattr(fresh, "monotonic", lambda: fresh.FRESH_SECONDS)
+    monkeypatch.setattr(recently_hashed, "monotonic", lambda: recently_hashed.FRESH_SECONDS)
     assert received(store, root, cache) == (b"", False)

@@ -26,7 +26,7 @@ from ringgossip.folders.sharing.reading import PassNotDue
 from ringgossip.storage.files import inotify, openers
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.private_folders import PrivateFolder, stated
-from ringgossip.storage.snapshots import changes, following, locks, methods, process, source, tracking
+from ringgossip.storage.snapshots import changes, locks, methods, process, source, tracking, wal_follower
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FullPass, PassVoided
 from tests.helpers.release_cases import seed_cases
@@ -105,7 +105,7 @@ class Live:
                 if step.startswith(("UPDATE", "INSERT", "DELETE")):
                     self.model.execute(step)
                     self.states.append(rows(self.model))
-            if notice() and (known := following.followed.get(self.path)):
+            if notice() and (known := wal_follower.followed.get(self.path)):
                 if known.hold is not None:
                     known.hold.step(known.tracker.catch_up)
                 known.catch_up()
@@ -151,7 +151,7 @@ class Live:
         for worker in list(self.workers):
             self.run(DIE, worker=worker)
         self.model.close()
-        following.forget(self.path)
+        wal_follower.forget(self.path)
 
 
 @pytest.fixture
@@ -219,7 +219,7 @@ def test_limit_of_inotify_is_named_and_following_begins_once_it_has_passed(
         if call == "inotify_init1":
             limited.setattr(file_events(), "fd", -1)
         live.snapshot()
-    why, detail, _ = following.followed[live.path].report()
+    why, detail, _ = wal_follower.followed[live.path].report()
     assert why is FullPass.WATCH_FAILED and limit in detail
     live.run(update(100), CLOSE)
     live.snapshot()
@@ -231,7 +231,7 @@ def test_missing_library_is_named(live, monkeypatch):
     monkeypatch.setattr("ringgossip.storage.snapshots.reader._reader", None)
     monkeypatch.setattr("ringgossip.storage.snapshots.reader.load_library", lambda: None)
     live.snapshot()
-    assert following.followed[live.path].report()[0] is FullPass.NO_LIBRARY
+    assert wal_follower.followed[live.path].report()[0] is FullPass.NO_LIBRARY
 
 
 def test_pass_converges_while_the_writer_goes_on(live):
@@ -317,7 +317,7 @@ def test_audit_finds_a_write_through_a_mapping(live):
             mapped[mapped.find(b"  %d" % row) + 1] = ord("1")
             live.model.execute(update(row))
     live.states.append(rows(live.model))
-    following.followed[live.path].taken_at -= 0.4 * following._AUDIT_SECONDS
+    wal_follower.followed[live.path].taken_at -= 0.4 * wal_follower._AUDIT_SECONDS
     assert live.snapshot() > 1
 
 
@@ -338,7 +338,7 @@ def test_database_on_a_volume_is_followed_only_while_it_is_private(live, private
     private_volume.clear()
     live.run(update(200), CLOSE)
     assert live.snapshot() >= 1
-    assert following.followed[live.path].report()[0] is FullPass.NOT_PRIVATE
+    assert wal_follower.followed[live.path].report()[0] is FullPass.NOT_PRIVATE
 
 
 def test_wal_on_fuse_is_never_read_through_the_page_cache(live, private_volume, monkeypatch):
@@ -467,7 +467,7 @@ def test_checkpoint_of_the_last_close_is_no_miss_while_it_runs(live):
     live.snapshot()
     with live.path.open("r+b", buffering=0) as file:
         file.write(b"SQLite")  # stands for its first write, for which it takes no lock in the `-shm`
-        following.followed[live.path].catch_up()
+        wal_follower.followed[live.path].catch_up()
         live.run(CLOSE)
     assert live.snapshot() < 0.25
 
@@ -479,7 +479,7 @@ def test_write_beside_waiting_frames_is_a_miss_if_it_ends_without_a_checkpoint(l
     live.run(update(101))
     with live.path.open("r+b", buffering=0) as file:
         file.write(b"SQLite")
-        following.followed[live.path].catch_up()
+        wal_follower.followed[live.path].catch_up()
     live.run(*afterwards)
     assert live.snapshot() >= 1
 
