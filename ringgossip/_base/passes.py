@@ -1,6 +1,6 @@
 """Keep periodic work over all artifacts cheap, however many there are.
 
-Up to `FEW` artifacts, a periodic check simply visits all. Beyond that it does one of three things:
+Up to `MAX_PER_PASS` artifacts, a periodic check simply visits all. Beyond that it does one of three things:
 
 - it rests in proportion to their number (`rest_after`);
 - it gives the same answer for that long (`Survey`), if a late answer does no harm;
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, Generic, TypeVar
 
-FEW = 1000
+MAX_PER_PASS = 1000
 _REST: Final = 0.005  # seconds for each artifact. A visit of 5 microseconds thus takes 0.1 % of a core.
 SMALL_BYTES: Final = 1 << 20
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 def rest_after(count: int) -> float:
     """Return for how many seconds a pass over this many artifacts should not be repeated."""
-    return _REST * count if count > FEW else 0.0
+    return _REST * count if count > MAX_PER_PASS else 0.0
 
 
 class Survey(Generic[T]):
@@ -100,4 +100,4 @@ class Rounds(Generic[T]):
         for item in self._items():
             (small if self._is_small(item) else self._all_large).append(item)
         self._small = self._small or small
-        self._turns_until_listing = len(small) // FEW
+        self._turns_until_listing = len(small) // MAX_PER_PASS

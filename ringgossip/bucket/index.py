@@ -311,7 +311,7 @@ class Index:
             found = list(islice(versions, 1))
             if not found or not job.history:
                 return found
-            if found[0].record.withdrawn and not found[0].record.is_undoable_end:
+            if found[0].record.withdrawn and not found[0].record.is_undoable_tombstone:
                 return found
             if not KINDS[found[0].record.kind].live:
                 found += islice(versions, _MAX_HISTORY)

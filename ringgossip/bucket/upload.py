@@ -219,7 +219,7 @@ class Uploader:
             except Damaged:
                 return None
             changed, digests = changed_chunks(manifest.hashes, before.hashes), []
-            if _is_begun_again(parent, record) and 2 * len(changed) > manifest.chunk_count:
+            if _is_recreated(parent, record) and 2 * len(changed) > manifest.chunk_count:
                 return None  # A patch would save a drain little, and tie this epoch to the earlier one.
             with tempfile.TemporaryFile(dir=self._folder) as file:
                 with closing(PatchWriter(file, record.size)) as writer:
@@ -334,7 +334,7 @@ def _is_not_sqlite(record: Record) -> bool:
     return record.is_jsonl or KINDS[record.kind].appends
 
 
-def _is_begun_again(before: Record, record: Record) -> bool:
+def _is_recreated(before: Record, record: Record) -> bool:
     return before.store != record.store or before.metadata.get(EPOCH) != record.metadata.get(EPOCH)
 
 

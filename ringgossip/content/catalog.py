@@ -272,17 +272,22 @@ class Catalog:
         if self._certificates.may_unlist and (signer := self._certificates.get(record.signer)):
             if signer.may is not None and not allows(signer.may, record.kind, record.name):
                 return Unlisted.NOT_PERMITTED
-            if self._certificates.order_against(signer) and self._own_end(record) is not Unlisted.EXPIRED:
+            if (
+                self._certificates.order_against(signer)
+                and self._own_unlisted_reason(record) is not Unlisted.EXPIRED
+            ):
                 return Unlisted.RETIRED
         return (
-            self._own_end(record) if record.withdrawn or record.expires_at or record.series else Unlisted.NO
+            self._own_unlisted_reason(record)
+            if record.withdrawn or record.expires_at or record.series
+            else Unlisted.NO
         )
 
     def is_permitted(self, record: Record) -> bool:
         """Return whether an admitted record is within its signer's rights."""
         return allows(self._certificates[record.signer].may, record.kind, record.name)
 
-    def _own_end(self, record: Record) -> Unlisted:
+    def _own_unlisted_reason(self, record: Record) -> Unlisted:
         """Return whether a record has expired or is withdrawn, ignoring the signer's status."""
         if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.attrs.expired):
             return Unlisted.EXPIRED
@@ -368,7 +373,7 @@ class Catalog:
         """Return the records of all origins that use this name, the latest first."""
         return self._named(kind, name, self.archive.named(kind, name))
 
-    def rivals(self, kind: str, name: str) -> tuple[Record, ...]:
+    def by_precedence(self, kind: str, name: str) -> tuple[Record, ...]:
         """Like `named`, but leave out the archived records that cannot hide another."""
         hiding = [] if KINDS[kind].live else self.archive.named(kind, name, only_hiding=True)
         return self._named(kind, name, hiding)
@@ -391,10 +396,10 @@ class Catalog:
         records = self.unarchived_records_named(kind, name)
         return tuple(sorted((*records, *filter(None, map(self._read, archived))), key=precedence))
 
-    def contenders(self, kind: str, name: str) -> list[Record]:
+    def listed_by_precedence(self, kind: str, name: str) -> list[Record]:
         """Return the listed records of this name that may count, the latest first."""
         found = []
-        for record in self.rivals(kind, name) if name in self._names[kind] else ():
+        for record in self.by_precedence(kind, name) if name in self._names[kind] else ():
             if not self.unlisted(record):
                 found.append(record)
             elif self.hides_older(record):
@@ -406,7 +411,7 @@ class Catalog:
         held = self._names[kind].get(name)
         if isinstance(held, Record) and not self.archive.named(kind, name, only_hiding=True):
             return None if self.unlisted(held) else held
-        return next(iter(self.contenders(kind, name)), None)
+        return next(iter(self.listed_by_precedence(kind, name)), None)
 
     def newer_author(self, record: Record) -> str:
         """Return the other origin whose publication of this name supersedes `record`, or an empty string.
@@ -417,7 +422,7 @@ class Catalog:
             return ""
         latest = self.latest(record.kind, record.name)
         if latest is None and not self.unlisted(record):  # The later one has ended, and still hides it.
-            latest = next(filter(self.hides_older, self.rivals(record.kind, record.name)), None)
+            latest = next(filter(self.hides_older, self.by_precedence(record.kind, record.name)), None)
         return "" if latest is None or latest.origin == record.origin else latest.origin
 
     def conflict(self, kind: str, name: str) -> tuple[Record, Record] | None:

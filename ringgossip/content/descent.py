@@ -27,7 +27,7 @@ class Descent(Enum):
 
     CONTINUES = auto()  # The later version replaces the earlier one.
     OFFLOADED = auto()  # The author deleted the earlier file, and relies on the cluster to keep it.
-    NEW_EPOCH = auto()  # The file of games was begun again.
+    NEW_EPOCH = auto()  # The file of games was recreated.
     FORKED = auto()  # The games continue a backup from before the earlier version, unknown to their author.
     RESTORED = auto()  # The same, after the author has noticed it and begun a new epoch.
     OTHER_FOLDER = auto()  # It comes from another data folder, which may never have had the earlier version.
@@ -186,7 +186,7 @@ def has_deleted_games_of(sequence: int, earlier: Record, later: Record) -> bool:
 
 
 def epoch_start(record: Record) -> int:
-    """Return the sequence with which a file of games was begun again; 0 if none is known."""
+    """Return the sequence with which a file of games was recreated; 0 if none is known."""
     epoch = record.metadata.get(EPOCH)
     if isinstance(epoch, str):  # JSON Lines: see `with_epoch` in `protocol/catalog/drafts.py`.
         _, _, sequence = epoch.partition("+")

@@ -358,7 +358,7 @@ _SHORT: Final = 4
 # Short hashes come from the second half of a hash, because keys below one node share their first bits.
 _FIRST_OFFSET: Final = 16
 _OFFSETS: Final = HASH_BYTES - _SHORT - _FIRST_OFFSET + 1
-_FEW_NODES: Final = 16
+_MAX_DIFFERING_NODES: Final = 16
 _MAX_IDS: Final = 255
 _MAX_SEARCHED: Final = 2 * MAX_PAYLOAD_BYTES // _SHORT  # entries scanned per WANTS payload
 
@@ -468,7 +468,7 @@ def _answer_hashes(digest: Digest, payload: Payload, writer: "_Writer") -> None:
             if digest.hash_at(below, child)[offset : offset + _SHORT] != theirs:
                 differing.append((child, theirs))
             at += _SHORT
-    few = len(differing) <= _FEW_NODES
+    few = len(differing) <= _MAX_DIFFERING_NODES
     for child, theirs in differing:
         if writer.full:
             return

@@ -434,7 +434,7 @@ class Record:
         return _attrs_of(self.body)
 
     @property
-    def is_undoable_end(self) -> bool:
+    def is_undoable_tombstone(self) -> bool:
         """Whether a mirror has ended the name, so that its last version may still be kept."""
         return self.withdrawn and self.attrs.undoable
 

@@ -37,7 +37,7 @@ from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED, MAX_SAVE_FILES, is_committed
 from ringgossip.content.steps import Step
-from ringgossip.folders.deletions import Replaced, end_of, is_protected
+from ringgossip.folders.deletions import Replaced, is_protected, tombstone_attrs
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose
@@ -394,7 +394,7 @@ class Commits:
             if name.removesuffix("/") + "/" in taken or not paths.isdisjoint(folders_above(name))
         )
         records = filter(None, (self.listed(name) for name in names if not self._is_protected(name)))
-        return [(record, end_of(record, Replaced.BY_NOTHING, successors=())) for record in records]
+        return [(record, tombstone_attrs(record, Replaced.BY_NOTHING, successors=())) for record in records]
 
     def signed(self, commit: Commit, now: float) -> None:
         """Note that all files of a commit have their records, and make it the `Sent` of its scope.
@@ -474,7 +474,7 @@ class Commits:
         """Return our listed versions of the committed files in a scope."""
         return list(filter(None, (self.listed(name) for name in self.committed if overlaps(scope, name))))
 
-    def poll_ends(self) -> list[tuple[Record, VersionAttributes]]:
+    def poll_tombstones(self) -> list[tuple[Record, VersionAttributes]]:
         """Return the records of the deleted names to withdraw now, each with the attributes to sign.
 
         A name is returned again until its end is signed. This also forgets the deletions that are done or no
@@ -508,7 +508,7 @@ class Commits:
                 del sent.deleted[name]
                 self._only_here.discard(name)
             elif successors and not self._awaits_other_machines(record, successors):
-                yield record, end_of(record, how, successors)
+                yield record, tombstone_attrs(record, how, successors)
 
     def _has_reached_nobody(self, name: str) -> bool:
         """Return whether a name has ended, or no other machine has it or is downloading it.

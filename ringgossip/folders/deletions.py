@@ -23,7 +23,7 @@ class Replaced(Enum):
     BY_NOTHING = auto()  # The deletion may be a mistake, so the copies must outlast later deletions.
 
 
-def end_of(record: Record, how: Replaced, successors: Sequence[Record]) -> VersionAttributes:
+def tombstone_attrs(record: Record, how: Replaced, successors: Sequence[Record]) -> VersionAttributes:
     """Return the `VersionAttributes` (retention fields) for the record that ends a deleted file's name.
 
     `record` is the file's last version. `successors` replace it; `BY_OTHER_NAMES` needs at least one.

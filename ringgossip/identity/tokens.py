@@ -79,7 +79,7 @@ _MAX_FILE_BYTES = 1 << 16
 # Max size of a token's encoded rights. They must fit in a node certificate, which is limited to 1024 bytes.
 _MAX_RIGHTS_BYTES = 110
 _EXTENSION_BYTES = 30  # what the extension for read rights takes of that, besides its content
-_AGAIN = "copy the whole line that `ringgossip token` printed"
+_COPY_ADVICE = "copy the whole line that `ringgossip token` printed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,22 +160,22 @@ def read_token(text: str) -> Token:
     """Parse a token. Raises `UsageError`, whose message never quotes the token."""
     text = "".join(text.split())
     if not text:
-        raise UsageError(f"there is no token: {_AGAIN}")
+        raise UsageError(f"there is no token: {_COPY_ADVICE}")
     if not text.startswith(_PREFIX):
         if is_token(text):
             raise UsageError("this token was made by a later version of ringgossip: upgrade this machine")
-        raise UsageError(f"this is not a token (tokens begin with {_PREFIX}): {_AGAIN}")
+        raise UsageError(f"this is not a token (tokens begin with {_PREFIX}): {_COPY_ADVICE}")
     payload = text.removeprefix(_PREFIX)
     data = _decoded(payload)
     body = data[_HEAD_BYTES:]
     characters = _characters(_HEAD_BYTES + int.from_bytes(data[:2], "big"))
     if len(data) < _HEAD_BYTES or len(payload) < characters:
-        raise UsageError(f"the end of this token is missing: {_AGAIN}")
+        raise UsageError(f"the end of this token is missing: {_COPY_ADVICE}")
     if len(payload) > characters:
-        raise UsageError(f"something is appended to this token: {_AGAIN}")
+        raise UsageError(f"something is appended to this token: {_COPY_ADVICE}")
     # Re-encode too: the checksum does not cover the padding bits of the last base64 character.
     if _checksum(body) != data[2:_HEAD_BYTES] or _encoded(data) != payload:
-        raise UsageError(f"this token was changed since it was made: {_AGAIN}")
+        raise UsageError(f"this token was changed since it was made: {_COPY_ADVICE}")
     try:
         return _token(*msgpack.unpackb(body, use_list=False)[:5])
     except (ValueError, TypeError, KeyError, PeerMisbehaved, msgpack.UnpackException):
@@ -212,7 +212,7 @@ def _decoded(text: str) -> bytes:
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except (ValueError, binascii.Error):
-        raise UsageError(f"this token contains an invalid character: {_AGAIN}") from None
+        raise UsageError(f"this token contains an invalid character: {_COPY_ADVICE}") from None
 
 
 def _checksum(body: bytes) -> bytes:

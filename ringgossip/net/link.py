@@ -104,7 +104,7 @@ class Link:
         # Why BBR congestion control could not be enabled; "" if it is in use, None if it is not wanted.
         self.bbr_problem = budget.choose_congestion_control(stream.socket)
         self.streams = LinkStreams(self, host, inbox, budget)
-        self.end_reason: str | None = None
+        self.unlisted_reason: str | None = None
         self.requested_at = -math.inf  # When we last requested chunks; reset to -inf after `STALL_TIMEOUT`.
         self._host = host
         self._stream = stream
@@ -135,7 +135,7 @@ class Link:
     @property
     def ended(self) -> bool:
         """Whether the link is closed, broken or closing."""
-        return self._closing or self.end_reason is not None
+        return self._closing or self.unlisted_reason is not None
 
     @property
     def has_control(self) -> bool:
@@ -195,15 +195,15 @@ class Link:
     def close(self, reason: str) -> None:
         """Close the link once its queue is sent, or after one second."""
         if not self.ended:
-            self.end_reason = reason
+            self.unlisted_reason = reason
             self._closing = True
             self._scope.deadline = trio.current_time() + _FLUSH
             self._bell.set()
 
     def abort(self, reason: str) -> None:
         """Abort the link immediately."""
-        if self.end_reason is None:
-            self.end_reason = reason
+        if self.unlisted_reason is None:
+            self.unlisted_reason = reason
         self._scope.cancel()
 
     def watch(self, now: float) -> bool:
@@ -285,7 +285,7 @@ class Link:
                         # once its last one has ended, which can happen before `run` resumes.
                         self._nursery = None
         finally:
-            self.end_reason = self.end_reason or "this peer stops"
+            self.unlisted_reason = self.unlisted_reason or "this peer stops"
             if self._arriving is not None:
                 self._inbox.abandon(self._arriving)
                 self._arriving = None
@@ -297,7 +297,7 @@ class Link:
             self.streams.close()
             self._stream.send_close_notify()
             self._stream.close()
-        return self.end_reason
+        return self.unlisted_reason
 
     async def _guarded(self, work: Callable[[], Awaitable[str]]) -> None:
         try:
@@ -388,7 +388,7 @@ class Link:
     def _unreadable(self, body: Body) -> None:
         """Release a body that could not be read, and notify the core."""
         self.outbox.finished(body)
-        if self.end_reason is not None:
+        if self.unlisted_reason is not None:
             return
         chunk, now = body.chunk, trio.current_time()
         self._host.perform(
@@ -401,7 +401,7 @@ class Link:
         """Handle a body that the bulk connections have sent, or could not read."""
         if body.problem is not None:
             self._unreadable(body)
-        if body.problem is not None or self.end_reason is not None:
+        if body.problem is not None or self.unlisted_reason is not None:
             return
         self.sending.begin(began)
         self.sending.moved(body.length, ended)
@@ -414,7 +414,7 @@ class Link:
 
     def body_arrived(self, head: Head, began: float, ended: float, came: memoryview | BodyResult) -> None:
         """Handle a body from the bulk connections; `came` is its verdict, or a borrowed buffer."""
-        if self.end_reason is not None:
+        if self.unlisted_reason is not None:
             if isinstance(came, BodyResult):
                 self._inbox.kept(self.peer, head, came)
             else:

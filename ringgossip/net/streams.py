@@ -47,7 +47,7 @@ _OPEN_TIMEOUT = 4 * HANDSHAKE_TIMEOUT
 _GRACE = 0.2
 # Bulk connections count as working if they are still open this many seconds after their first body.
 _WORKING_AFTER = 1.0
-_ASK_AGAIN = 1.0  # seconds between two requests for the same number of connections
+_REQUEST_INTERVAL = 1.0  # seconds between two requests for the same number of connections
 # Round trips for which a large transfer waits for a bulk connection before it uses the TLS link.
 _HOLD_ROUNDS = 4
 _MAX_ACK_INTERVAL = 0.05  # seconds
@@ -159,7 +159,7 @@ class LinkStreams:
 
     def _check_backlog(self, now: float) -> None:
         link, senders = self._link, self._budget.senders
-        if self in senders and now < self._backlog_at + _ASK_AGAIN:
+        if self in senders and now < self._backlog_at + _REQUEST_INTERVAL:
             return
         if self._pair_limit() == 1 or self._host.core.query.backlog(link.peer) <= BACKLOG:
             return
@@ -187,7 +187,7 @@ class LinkStreams:
     def _ask(self, now: float) -> None:
         """Have more connections opened, if fewer are open than we want."""
         wanted, (asked, asked_at) = self._count.wanted, self._asked
-        if len(self.connections) < wanted and (wanted > asked or now >= asked_at + _ASK_AGAIN):
+        if len(self.connections) < wanted and (wanted > asked or now >= asked_at + _REQUEST_INTERVAL):
             self._asked = wanted, now
             if self._link.dialled:
                 self.open(wanted)

@@ -78,7 +78,7 @@ from ringgossip.wire.seal import Opener, Sealer
 
 # Buffer space for chunks about to be sent. Requested chunks have a separate, configurable budget.
 _SENDING_BYTES = 32 * 2**20
-_MANY_OPEN_FILES = 1024
+_MIN_FILE_LIMIT = 1024
 _MIN_TIMER_SHIFT = 0.2  # The wakeup timer is postponed only by more than this many seconds.
 
 
@@ -448,7 +448,7 @@ class Engine:
 def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
     """Download fewer tiny files at once if the open file limit is low: each download needs a descriptor."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if not 0 <= allowed < _MANY_OPEN_FILES:
+    if not 0 <= allowed < _MIN_FILE_LIMIT:
         return settings
     return replace(settings, download=replace(settings.download, tiny_per_place=1))
 

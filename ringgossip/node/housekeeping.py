@@ -173,17 +173,17 @@ async def watch_sources(engine: Engine, is_needed: Callable[[Record], bool]) -> 
             for record in await workers.call(partial(engine.store.deleted_sources, SOURCE_FILES)):
                 if not is_needed(record):
                     engine.perform(engine.core.source_deleted(record, trio.current_time()))
-            for record, ended in _ends_of_damaged(engine).items():
+            for record, ended in _unlisted_reasons_of_damaged(engine).items():
                 if ended:
                     keep = ended is not Unlisted.EXPIRED or query.is_pinned(record.key)
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 
-def _ends_of_damaged(engine: Engine) -> dict[Record, Unlisted]:
+def _unlisted_reasons_of_damaged(engine: Engine) -> dict[Record, Unlisted]:
     """Return how each version that awaits its repair has ended. A replica waits for any listed version."""
     store, query = engine.store, engine.core.query
     ends = {record: query.unlisted(query.record(record.key) or record) for record in store.awaiting_repair()}
-    return ends | {record: query.end_of_version(record) for record in store.changed_predecessors()}
+    return ends | {record: query.version_state(record) for record in store.changed_predecessors()}
 
 
 def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str]:

@@ -349,7 +349,7 @@ class Publisher:
         return prepared
 
     def _read(self, what: Publication, known: Record | None, recycle: bool) -> Prepared:
-        """Prepare a source, unless it is a stump that the user has not published."""
+        """Prepare a source, unless it is a truncated save that the user has not published."""
         store = self._engine.store
         how = what.progress, what.inside, recycle, what.reading
         prepare = partial(store.prepare, what.kind, what.source, what.name, what.metadata, *how)
@@ -438,7 +438,7 @@ class Publisher:
             *content,
             revive=what.revive or stated.revives,
             attrs=attrs,
-            begun_again=one.begun_again,
+            recreated=one.recreated,
             restores=what.restores,
             files=one.files,
             scanned=what.inside is not None and not what.revive,
@@ -556,19 +556,19 @@ class OwnNames:
 
         Raises `OperationFailed` if a conflicting name was published or is being published.
         """
-        rivals = [other for other in self.rivals(kind, name) if other not in ending]
-        if twin := next((other for other in rivals if not _is_nested(name, other)), None):
+        conflicts = [other for other in self.conflicting_names(kind, name) if other not in ending]
+        if twin := next((other for other in conflicts if not _is_nested(name, other)), None):
             raise OperationFailed(
                 f"{kind} {name} conflicts with {twin} on disks that ignore case: use another name"
             )
-        if rivals:
+        if conflicts:
             # Sidecars are withdrawn with their subject.
-            rivals = [other for other in rivals if not other.endswith(BUNDLE_SUFFIX)] or rivals
-            first = ArtifactKey(kind, self._origin, rivals[0]).text
+            conflicts = [other for other in conflicts if not other.endswith(BUNDLE_SUFFIX)] or conflicts
+            first = ArtifactKey(kind, self._origin, conflicts[0]).text
             raise PathTaken(
-                f"{kind} {name} conflicts with {names_text(rivals)}, because a file and a folder cannot "
+                f"{kind} {name} conflicts with {names_text(conflicts)}, because a file and a folder cannot "
                 f"share a name: run `ringgossip withdraw {quoted(first)}`"
-                f"{' and so on' * (len(rivals) > 1)}, "
+                f"{' and so on' * (len(conflicts) > 1)}, "
                 "or use another name"
             )
         groups = self._groups(kind, name)
@@ -581,7 +581,7 @@ class OwnNames:
             if not self._claimed.pop((kind, name)):
                 self._remove(kind, name)
 
-    def rivals(self, kind: str, name: str) -> Iterator[str]:
+    def conflicting_names(self, kind: str, name: str) -> Iterator[str]:
         """Yield all conflicting names. One that has ended counts only where case makes the difference."""
         folded = fold_name(name).removesuffix("/")  # a folder conflicts with a file of the same name
         groups = [self._at.get((kind, path), ()) for path in (folded, *_folders(folded))]

@@ -56,7 +56,7 @@ class Context:
     # Copies: ours, those of others, and those on their way.
     inventory: Inventory
     versions: Versions
-    endings: EndedVersions
+    ended_versions: EndedVersions
     replica_map: ReplicaMap
     older_records: OlderRecords
     placement: Placement

@@ -876,7 +876,7 @@ class Draft:
     # An amendment: changes only the terms in `attrs`, and keeps the newest version's content, times and
     # stamp.
     amends: bool = False
-    begun_again: bool = False  # a database that has none of the sampled games of our last version
+    recreated: bool = False  # a database that has none of the sampled games of our last version
     restores: bool = False  # Bring back our expired version, pinned; refused if the content is another.
     forced: bool = False  # Sign it even if nothing has changed.
     stamp: int | None = None  # None: above every stamp of the name

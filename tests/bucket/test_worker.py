@@ -283,7 +283,7 @@ def test_damaged_kept_version_gives_way_to_the_newest_intact_one_before(
 
 @pytest.mark.parametrize("again", [{"store": b"new disk"}, {"metadata": {"jsonl_epoch": 2}}])
 @pytest.mark.parametrize(("is_urgent", "is_similar"), [(False, True), (True, False), (True, True)])
-def test_database_that_is_begun_again_starts_a_base_unless_a_patch_shortens_a_drain(
+def test_database_that_is_recreated_starts_a_base_unless_a_patch_shortens_a_drain(
     folder: Path, tmp_path: Path, again: dict[str, Any], is_urgent: bool, is_similar: bool
 ) -> None:
     writer, _ = pair(folder, tmp_path)

@@ -50,7 +50,7 @@ def answers(catalog: Catalog) -> list[Any]:
     for kind, name in ((kind, name) for kind in ("models", "games") for name in NAMES):
         for query in (
             catalog.named,
-            catalog.contenders,
+            catalog.listed_by_precedence,
             catalog.latest,
             catalog.conflict,
             catalog.stamp_after,

@@ -35,9 +35,9 @@ def drawn(random: Random, author, names: list[str]) -> Record:
 def answers(catalog: Catalog, records: list[Record]) -> dict:
     by_name = (
         "named",
-        "rivals",
+        "by_precedence",
         "unarchived_records_named",
-        "contenders",
+        "listed_by_precedence",
         "latest",
         "conflict",
         "stamp_after",

@@ -2,13 +2,13 @@
 
 import pytest
 
-from ringgossip.folders.deletions import Replaced, end_of
+from ringgossip.folders.deletions import Replaced, tombstone_attrs
 from tests.helpers.artifacts import Origin, manifest_of
 
 
 def series(deleted, successor):
     old, new = (Origin("a").record(manifest_of(1), name, "models") for name in (deleted, successor))
-    return end_of(old, Replaced.BY_OTHER_NAMES, [new]).series
+    return tombstone_attrs(old, Replaced.BY_OTHER_NAMES, [new]).series
 
 
 @pytest.mark.parametrize("suffix", [".pt", "/"])

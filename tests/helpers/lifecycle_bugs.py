@@ -262,7 +262,7 @@ BUGS = {
         returns(Unmet.ONLY_EPHEMERAL),
     ),
     "commit_deletes_nothing": Bug(
-        "saves_whole: a folder is not a committed state", Commits, "poll_ends", returns([])
+        "saves_whole: a folder is not a committed state", Commits, "poll_tombstones", returns([])
     ),
     "mirror_sends_nothing": Bug(
         "saves_whole: the last whole save is not delivered",

@@ -245,7 +245,7 @@ async def test_body_written_as_its_link_ends_is_still_reported(nodes, monkeypatc
 
         def last(*chunk: Any) -> bool:
             good = write(*chunk)
-            link.end_reason = "it ended while its bulk connection wrote"
+            link.unlisted_reason = "it ended while its bulk connection wrote"
             return good and right
 
         monkeypatch.setattr(bob.chunks, "verify_and_write", last)
@@ -258,7 +258,7 @@ async def test_body_written_as_its_link_ends_is_still_reported(nodes, monkeypatc
             await bob.core.until("chunk_stored", before + 1)
             assert bob.core.told("chunk_stored")[-1][:2] == (8, 5000)
         else:  # a bad chunk is never reported as stored
-            await until_async(lambda: link.end_reason is not None)
+            await until_async(lambda: link.unlisted_reason is not None)
             await trio.testing.wait_all_tasks_blocked(0.1)
             assert len(bob.core.told("chunk_stored")) == before
         assert not bob.core.told("discarded") and bob.receiving.used == 0

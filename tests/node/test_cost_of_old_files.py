@@ -29,7 +29,7 @@ pair = on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
 
 @pytest.fixture(autouse=True)
 def _hundreds_are_many(monkeypatch):
-    monkeypatch.setattr(passes, "FEW", 20)
+    monkeypatch.setattr(passes, "MAX_PER_PASS", 20)
     monkeypatch.setattr(passes, "_REST", 10.0)
     monkeypatch.setattr(repair, "_SLICE", 20)
     monkeypatch.setattr(tree, "_SLICE", 20)

@@ -370,7 +370,7 @@ def check_0_4_newcomer(old: Stored) -> None:
 
 
 def continue_0_4_games(old: Stored) -> None:
-    """A database and a log continue their epochs. A database that is begun again leaves its games behind."""
+    """A database and a log continue their epochs. A database that is recreated leaves its games behind."""
     games, player, before = (
         old.root / "player/games",
         old.expected["player"],

@@ -86,7 +86,7 @@ def test_predecessor_goes_once_its_games_are_in_another_version() -> None:
     assert games_on(story(*tasks), "b") == [20, 30]
 
 
-def test_database_that_is_begun_again_has_only_new_games() -> None:
+def test_database_that_is_recreated_has_only_new_games() -> None:
     ending = story(
         "publish: {by: a, kind: games, games: 30}",
         "publish: {by: a, kind: games, games: 10, begin_again: true, at: 9}",

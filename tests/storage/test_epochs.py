@@ -1,4 +1,4 @@
-"""A database that is begun again under its old name is recognised, and the earlier one stays."""
+"""A database that is recreated under its old name is recognised, and the earlier one stays."""
 
 import random
 import sqlite3
@@ -19,7 +19,7 @@ from ringgossip.storage.snapshots.samples import (
     Sample,
     follow_renamed_columns,
     has_rows_of_its_own,
-    is_begun_again,
+    is_recreated,
     take_sample,
 )
 from ringgossip.storage.store import Store
@@ -68,7 +68,7 @@ def verdict(
         after = second if new else first
         after.executescript(change)
         follow_renamed_columns(after, file, earlier)
-        return is_begun_again(after, file, earlier, seen)
+        return is_recreated(after, file, earlier, seen)
 
 
 @pytest.mark.parametrize("schema", SCHEMAS)
@@ -139,7 +139,7 @@ def test_snapshots_follow_an_empty_column_that_is_renamed(tmp_path: Path, mode: 
     ]
     for using in (SnapshotHelper, Large):
         (folder := tmp_path / using.__name__).mkdir()
-        assert not any(taken.begun_again for taken in snapshots_after(folder, *scripts, using=using))
+        assert not any(taken.recreated for taken in snapshots_after(folder, *scripts, using=using))
 
 
 def test_renamed_column_in_another_file_is_a_new_start() -> None:
@@ -203,7 +203,7 @@ def test_sampling_does_not_scan(key: str) -> None:
         with closing(sqlite3.connect(":memory:")) as database:
             database.executescript(with_moves(key, games))
             database.set_progress_handler(lambda: counted.append(None), 10)
-            assert not is_begun_again(database, "", take_sample(database, ""), Continuity.FOLLOWED)
+            assert not is_recreated(database, "", take_sample(database, ""), Continuity.FOLLOWED)
         return len(counted)
 
     assert steps(5000) < 1.2 * steps(100)
@@ -219,10 +219,10 @@ class Large(SnapshotHelper):
         return super().snapshot(source, destination, check_up_to=0, **options)
 
 
-def begun_again(store: Store, path: Path) -> bool:
+def recreated(store: Store, path: Path) -> bool:
     prepared = store.prepare("games", path, path.name)
     store.discard(prepared)
-    return prepared.begun_again
+    return prepared.recreated
 
 
 def as_delta(store: Store, path: Path) -> Record:
@@ -256,7 +256,7 @@ def test_restore_is_found_although_the_count_grew(tmp_path: Path, how: str) -> N
         if how == "peer off":
             running.close()
             store = running.enter_context(Store.open(tmp_path / "data"))
-        assert [begun_again(store, path) for _attempt in range(2)] == [how != "edited"] * 2
+        assert [recreated(store, path) for _attempt in range(2)] == [how != "edited"] * 2
 
 
 def test_new_start_is_reported_until_it_is_published(tmp_path: Path) -> None:
@@ -264,17 +264,17 @@ def test_new_start_is_reported_until_it_is_published(tmp_path: Path) -> None:
     with Store.open(tmp_path / "data") as store:
         with closing(create_games_db(path)) as database:
             add_games(database, 20, random.Random(1))
-            assert not begun_again(store, path)
+            assert not recreated(store, path)
             first = publish(store, path, "games")
             add_games(database, 20, random.Random(2))
-            assert not begun_again(store, path)
+            assert not recreated(store, path)
         store.drop(first, evicted=True)
     make(path, range(50))
     with Store.open(tmp_path / "data") as store:
         publish(store, path, "games", "other.db")
-        assert begun_again(store, path) and begun_again(store, path)
+        assert recreated(store, path) and recreated(store, path)
         publish(store, path, "games", sequence=2)
-        assert not begun_again(store, make(path, range(60)))
+        assert not recreated(store, make(path, range(60)))
 
 
 @pytest.mark.parametrize("is_held", [True, False])
@@ -286,11 +286,11 @@ def test_data_folder_without_samples_uses_its_snapshot(tmp_path: Path, is_held: 
             store.drop(second, evicted=True)
     run(tmp_path / "data/index.db", "DROP TABLE samples")
     with Store.open(tmp_path / "data", changes_from=0, helper=Large) as store:
-        assert not begun_again(store, path)
+        assert not recreated(store, path)
         run(path, "INSERT INTO games VALUES(101, 'completed', 'y')")
-        assert begun_again(store, path) is not is_held
+        assert recreated(store, path) is not is_held
         path.unlink()
-        assert begun_again(store, large_games(path, 120))
+        assert recreated(store, large_games(path, 120))
 
 
 @pytest.mark.parametrize("restart", [False, True])
@@ -385,7 +385,7 @@ def test_renamed_column_of_another_table_deletes_no_rows(tmp_path: Path, beside:
     positions += fill_sql("positions", "i, randomblob(200)")
     changes = ["ALTER TABLE positions RENAME board TO state", "ALTER TABLE positions DROP state"]
     _, renamed, dropped = snapshots_after(tmp_path, positions, *changes)
-    assert not renamed.begun_again and not renamed.deletion.games
+    assert not renamed.recreated and not renamed.deletion.games
     assert dropped.deletion.games
 
 

@@ -77,7 +77,7 @@ def test_cluster_without_keep_makes_no_copy_of_deleted_games():
 
 def test_keeper_of_a_predecessor_is_not_late_for_the_file_that_it_has_evicted():
     world = cluster(trainers=2)
-    clean_up(world, begun_again=True)
+    clean_up(world, recreated=True)
     player, trainer = core(world, 0), core(world, 1)
     newest = player.query.latest("games", "old.db")
     player.machines.replica_map.apply_announcement(

@@ -25,7 +25,7 @@ TRAINER, PLAYER, VISITOR = 0, 2, 3
 
 @pytest.fixture(autouse=True)
 def _hundreds_are_many(monkeypatch):
-    monkeypatch.setattr(passes, "FEW", 20)
+    monkeypatch.setattr(passes, "MAX_PER_PASS", 20)
     monkeypatch.setattr(passes, "_REST", 100.0)
     monkeypatch.setattr(repair, "_SLICE", 2)
     monkeypatch.setattr(eviction, "_MAX_REJUDGED", 2)

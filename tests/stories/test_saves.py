@@ -27,7 +27,7 @@ def delivered(ending: Ending) -> list[str]:
 def test_reader_keeps_the_last_whole_save_of_a_killed_program() -> None:
     ending = play(KILLED)
     assert delivered(ending) == ["a/latest@1", "a/step-1/model@1", "a/step-1/state@1"]
-    assert ending.user("a").files.all["models", "step-2/state"].is_cut
+    assert ending.user("a").files.all["models", "step-2/state"].failed_check
 
 
 def test_save_that_leaves_beside_a_cut_file_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -283,7 +283,7 @@ def simulate_command(
     for name in ("report", "trace", "csv", "plot"):
         _writable(name, context.params[name])
     if story_path is None:
-        from ringgossip.cli.simulate.explore import AGAIN
+        from ringgossip.cli.simulate.explore import EXPLORE_COMMAND
         from ringgossip.cli.simulate.explore import run as run_search
         from ringgossip.simulation.explore.search import drawn
 
@@ -291,9 +291,15 @@ def simulate_command(
             chosen = seeds or range(seed, seed + 1)
             return run_search(chosen, jobs=jobs, engine_name=engine, scheduler=scheduler, as_json=as_json)
         if explain is not None:
-            return explain_promise(seed, explain, story=drawn(seed), again=AGAIN, as_json=as_json)
+            return explain_promise(seed, explain, story=drawn(seed), again=EXPLORE_COMMAND, as_json=as_json)
         return run_one(
-            seed, story=drawn(seed), again=AGAIN, as_json=as_json, trace=trace, only=only, report=report
+            seed,
+            story=drawn(seed),
+            again=EXPLORE_COMMAND,
+            as_json=as_json,
+            trace=trace,
+            only=only,
+            report=report,
         )
     file = story_file(story_path)
     if sweep or csv is not None or plot is not None:

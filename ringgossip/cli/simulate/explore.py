@@ -11,13 +11,13 @@ from ringgossip.simulation.explore.drawing import Data
 from ringgossip.simulation.explore.search import EXPLORATION, fault_of, shrink_story, story_text
 from ringgossip.simulation.sweep import Batch, engine, sweep
 
-AGAIN = "ringgossip simulate --explore"
+EXPLORE_COMMAND = "ringgossip simulate --explore"
 _MAX_NAMED = 10
 
 
 def run(seeds: range, *, jobs: int, engine_name: str, scheduler: str | None, as_json: bool) -> int:
     """Run the story of each seed, and shrink the first seed of each kind of failure."""
-    began, teller = monotonic(), ProgressPrinter(len(seeds), AGAIN)
+    began, teller = monotonic(), ProgressPrinter(len(seeds), EXPLORE_COMMAND)
     with engine(engine_name, jobs, scheduler) as executor:
         batch = sweep(EXPLORATION, seeds, executor, jobs=jobs, heard=teller.heard, waiting=teller.waiting)
     teller.finish()
@@ -32,7 +32,7 @@ def run(seeds: range, *, jobs: int, engine_name: str, scheduler: str | None, as_
         interrupted |= budget.interrupted
     said: dict[str, Any] = batch.as_dict() | {"seconds": round(seconds, 2), "faults": faults}
     if batch.resume_at is not None:
-        said["resume"] = f"{AGAIN} --seeds {batch.resume_at}..{seeds.stop - 1} --jobs {jobs}"
+        said["resume"] = f"{EXPLORE_COMMAND} --seeds {batch.resume_at}..{seeds.stop - 1} --jobs {jobs}"
         said["resume"] += "" if engine_name == "processes" else f" --engine {engine_name}"
         said["resume"] += f" --scheduler {quoted(scheduler)}" if scheduler else ""
     emit(said, as_json, lambda: _text(batch, faults, seconds))
@@ -66,7 +66,9 @@ def _text(batch: Batch, faults: list[dict[str, Any]], seconds: float) -> str:
         lines += [f"# Save this story, and run: ringgossip simulate FILE --seed {each['seed']:d}"]
         lines.append(each["yaml"].rstrip())
     for seed in batch.differing:
-        lines.append(f"DIFFERS seed {seed} gave two hashes: {AGAIN} --seed {seed} --trace FILE, twice")
+        lines.append(
+            f"DIFFERS seed {seed} gave two hashes: {EXPLORE_COMMAND} --seed {seed} --trace FILE, twice"
+        )
     if faults or batch.differing:
         lines += ["", f"This failed in {len(batch.failed) + len(batch.differing)} seeds: see above."]
     else:

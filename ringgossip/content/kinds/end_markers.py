@@ -27,7 +27,7 @@ def lacks_end(file: BinaryIO, size: int, suffix: str) -> bool:
     head = file.read(_SAMPLE_BYTES)
     file.seek(0)
     if head.startswith(_HDF5):
-        return _is_cut_hdf5(head, size)
+        return _is_truncated_hdf5(head, size)
     if head[257:263] in (b"ustar\0", b"ustar "):
         return bool(size % _TAR_BLOCK) or any(tail)
     if suffix == ".json" and _JSON_OBJECT.match(head):
@@ -36,11 +36,11 @@ def lacks_end(file: BinaryIO, size: int, suffix: str) -> bool:
     if size > _MAX_READ_BYTES:
         return False
     if head.startswith(_GZIP):
-        return _is_cut_gzip(file)
-    return suffix == ".msgpack" and size > 0 and _is_cut_msgpack(file)
+        return _is_truncated_gzip(file)
+    return suffix == ".msgpack" and size > 0 and _is_truncated_msgpack(file)
 
 
-def _is_cut_hdf5(head: bytes, size: int) -> bool:
+def _is_truncated_hdf5(head: bytes, size: int) -> bool:
     """A killed writer leaves the end of its last flush in the superblock."""
     fields = _HDF5_FIELDS.get(head[8:9])
     if fields is None:
@@ -55,7 +55,7 @@ def _is_cut_hdf5(head: bytes, size: int) -> bool:
     return size < end or (is_open and size > end)
 
 
-def _is_cut_gzip(file: BinaryIO) -> bool:
+def _is_truncated_gzip(file: BinaryIO) -> bool:
     with suppress(gzip.BadGzipFile, zlib.error), gzip.GzipFile(fileobj=file, mode="rb") as content:
         try:
             while content.tell() < _MAX_READ_BYTES and content.read(_SAMPLE_BYTES):
@@ -65,7 +65,7 @@ def _is_cut_gzip(file: BinaryIO) -> bool:
     return False
 
 
-def _is_cut_msgpack(file: BinaryIO) -> bool:
+def _is_truncated_msgpack(file: BinaryIO) -> bool:
     with suppress(msgpack.UnpackException, ValueError):
         try:
             msgpack.Unpacker(file, max_buffer_size=_MAX_VALUE_BYTES).skip()

@@ -99,7 +99,7 @@ def _objects_at(head: bytes) -> int | None:
     return offset if note == _PICKLED else None
 
 
-def has_cut_objects(file: BinaryIO, size: int) -> bool:
+def has_truncated_objects(file: BinaryIO, size: int) -> bool:
     """Return whether a file is a truncated `.npy` array of objects, whose header states no size."""
     file.seek(0)
     if (offset := _objects_at(file.read(MAX_HEADER_BYTES + 12))) is None:

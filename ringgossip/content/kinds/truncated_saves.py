@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final
 
-from ringgossip.content.kinds.npz import has_cut_objects
+from ringgossip.content.kinds.npz import has_truncated_objects
 from ringgossip.content.kinds.pickles import OPCODES, STOP, skip_argument
 from ringgossip.content.kinds.stated_sizes import stated_size
 from ringgossip.content.kinds.zips import read_directory, read_head
@@ -42,9 +42,9 @@ def why_truncated(file: BinaryIO, size: int) -> str:
     head = file.read(len(_ZIP))
     if head == _ZIP:
         return _why_torch_truncated(file, size)
-    if head.startswith(_PICKLES) and _is_cut_pickle(file, size):
+    if head.startswith(_PICKLES) and _is_truncated_pickle(file, size):
         return "is a pickle without its end"
-    if has_cut_objects(file, size):
+    if has_truncated_objects(file, size):
         return "is an array of objects without its end"
     needed = stated_size(file)
     return f"has {size} of the {needed} bytes that its header states" if size < needed else ""
@@ -76,7 +76,7 @@ def _storage_keys(index: bytes) -> Iterator[str]:
                 recent.append(argument)
 
 
-def _is_cut_pickle(file: BinaryIO, size: int) -> bool:
+def _is_truncated_pickle(file: BinaryIO, size: int) -> bool:
     """A whole pickle need not be the whole file: old torch versions append their tensors to it."""
     file.seek(size - 1)
     if file.read(1) == STOP:

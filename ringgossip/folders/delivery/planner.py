@@ -370,7 +370,7 @@ class Planner:
             return False
         if rule.dedupes_games:
             return False  # The user's own files may have changed.
-        if self.query.claimed_versions(entry.key)[1:] or self._has_rivals(slot):
+        if self.query.claimed_versions(entry.key)[1:] or self._has_several_authors(slot):
             return False  # A predecessor may need a second path, and rivals a warning.
         decision = self.decide(slot, rule, now, mirrored)
         if not isinstance(decision, PutVersion) or not decision.link or decision.swap.slots:
@@ -379,7 +379,7 @@ class Planner:
         is_delivered = (record.key, record.sequence, record.stamp) == (entry.key, entry.sequence, entry.stamp)
         return record.is_jsonl and is_delivered and entry.holds(record) and now >= decision.not_before
 
-    def _has_rivals(self, slot: Slot) -> bool:
+    def _has_several_authors(self, slot: Slot) -> bool:
         """Return whether several authors, perhaps this node among them, have a name for this one path."""
         return not slot.origin and len(self.query.named(slot.kind, slot.name)) > 1
 

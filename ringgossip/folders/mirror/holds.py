@@ -42,11 +42,13 @@ class Holds:
     def update(self, now: float) -> None:
         """Note the truncated files of the last scan, and replace `unsent.held` with their partners."""
         held: dict[str, str] = {}
-        for cut in filter(self._unsent.is_cut, self._unsent.saves):
+        for cut in filter(self._unsent.failed_check, self._unsent.saves):
             save = self._unsent.saves[cut]
             if cut in save.files:
-                self._note_cut(cut, save)
-                held |= dict.fromkeys(filterfalse(self._unsent.is_cut, self._partners_of_cut(cut, save)), cut)
+                self._note_truncated(cut, save)
+                held |= dict.fromkeys(
+                    filterfalse(self._unsent.failed_check, self._partners_of_truncated(cut, save)), cut
+                )
         self._unsent.hold(held, now)
 
     def reasons(self, now: float) -> dict[str, str]:
@@ -57,7 +59,7 @@ class Holds:
             if self._changes.has_settled(cut, now)  # Until then its writer may go on.
         }
 
-    def _note_cut(self, cut: str, save: Save) -> None:
+    def _note_truncated(self, cut: str, save: Save) -> None:
         """Mark a file of `save` as truncated, and update `_first_cuts` if its partners are unknown."""
         save.cut.add(cut)
         # After a restart, only the published records show what is usual.
@@ -66,7 +68,7 @@ class Holds:
             first = self._first_cuts.get(pattern_of(cut), save)
             put_newest(self._first_cuts, pattern_of(cut), first, MAX_PATTERNS)
 
-    def _partners_of_cut(self, cut: str, save: Save) -> list[str]:
+    def _partners_of_truncated(self, cut: str, save: Save) -> list[str]:
         """Return the unsent files that the truncated file `cut` holds back.
 
         These are the files of its save that usually come with it. If no earlier save shows which those are,
@@ -74,7 +76,9 @@ class Holds:
         nothing would ever be sent.
         """
         if expected := self._expected.expected_with(save.files[cut]):
-            intact = {name: shape for name, shape in save.files.items() if not self._unsent.is_cut(name)}
+            intact = {
+                name: shape for name, shape in save.files.items() if not self._unsent.failed_check(name)
+            }
             # There are enough intact files for a whole save, so several saves have run together.
             if expected <= total(intact.values()):
                 return self._left_over_before(cut, intact, expected)

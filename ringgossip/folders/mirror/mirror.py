@@ -34,7 +34,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import folders_above, mirror_series
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
-from ringgossip.folders.deletions import Replaced, end_of
+from ringgossip.folders.deletions import Replaced, tombstone_attrs
 from ringgossip.folders.mirror.absences import Absences
 from ringgossip.folders.mirror.deletion_policy import DeletionPolicy
 from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, REASONS, MirrorReport
@@ -132,7 +132,9 @@ class Mirror:
         pointers = self._pointers_by_target(settling)
         ours = (record for record in deleted if record.origin == self._core.name)
         renamed = [record for record in ours if policy.is_renamed(settling, record)]
-        ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
+        ends = {
+            record: _tombstone_of_renamed(record) for record in renamed if not _is_named([record], pointers)
+        }
         # `unseen` names were published without `mirror`, and this mirror has never found their files. The
         # user may have offloaded them, so their absence ends nothing.
         to_judge = [
@@ -155,9 +157,12 @@ class Mirror:
             elif policy.may_end(settling, verdict, now) and not policy.may_be_a_mistake(settling, verdict):
                 # `may_end` is the table's third column. `may_be_a_mistake` protects another author's files,
                 # unless a save has deleted and replaced them. Our own files end even if they were deleted by
-                # hand or while the peer was down, but that is no rotation: see `_end`.
+                # hand or while the peer was down, but that is no rotation: see `_tombstone_attrs`.
                 is_rotation = not policy.is_outside_a_save(settling, verdict)
-                ends |= {record: _end(record, verdict, is_rotation=is_rotation) for record in verdict.records}
+                ends |= {
+                    record: _tombstone_attrs(record, verdict, is_rotation=is_rotation)
+                    for record in verdict.records
+                }
             elif verdict.state is ReplacementState.REPLACED:
                 # A user has deleted a lost trainer's checkpoint by hand, say: it stays, so report it. Other
                 # replaced files only wait, for a few seconds or for the save in progress.
@@ -220,17 +225,19 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
 
 
-def _end(record: Record, verdict: Replacement, *, is_rotation: bool) -> VersionAttributes:
+def _tombstone_attrs(record: Record, verdict: Replacement, *, is_rotation: bool) -> VersionAttributes:
     """Return the terms of the withdrawal that ends a deleted name.
 
     Other nodes keep the last rotated checkpoint for a rollback, until the next rotation displaces it. Any
     other deletion may be a mistake, so it is marked `BY_NOTHING`, and later deletions do not displace it.
     """
     how = Replaced.BY_PATTERN if verdict.is_by_pattern else Replaced.BY_OTHER_NAMES
-    return end_of(record, how if is_rotation else Replaced.BY_NOTHING, verdict.successors[:MAX_NAMED])
+    return tombstone_attrs(
+        record, how if is_rotation else Replaced.BY_NOTHING, verdict.successors[:MAX_NAMED]
+    )
 
 
-def _end_of_renamed(record: Record) -> VersionAttributes:
+def _tombstone_of_renamed(record: Record) -> VersionAttributes:
     """Return the terms of the withdrawal that ends the old name of a renamed file."""
     if record.attrs.versions > 1:
         return VersionAttributes(

@@ -81,7 +81,7 @@ class EarlierSaves:
         modified = self._settling.modified
         # One minute before the newest write, in nanoseconds.
         since = max(map(modified, written), default=math.inf) - LONGEST_WAIT * 1e9
-        # A file that was open in the previous scan is being continued, and not begun again.
+        # A file that was open in the previous scan is being continued, and not recreated.
         begun = total(shape for name, shape in written.items() if name not in self._changes.was_open)
         recent = (
             save

@@ -132,7 +132,7 @@ class Saves:
             # `save.cut` has the files that looked truncated or unfinished. A file can recover without
             # changing: a rewritten shard looks unfinished only until the program writes the other shards and
             # `model.safetensors.index.json`. The save was not interrupted then.
-            has_recovered = name in save.cut and not self._unsent.is_cut(name)
+            has_recovered = name in save.cut and not self._unsent.failed_check(name)
             is_unchanged_since_save = seen.since <= save.changed_at
             if has_recovered and is_unchanged_since_save:
                 save.cut.discard(name)
@@ -141,7 +141,7 @@ class Saves:
                 save.files.pop(name, None)
             was_published_or_refused = seen.done == seen.signature
             # A file that has failed its format check stays, to hold back the rest of its save.
-            if was_published_or_refused and not seen.is_cut:
+            if was_published_or_refused and not seen.failed_check:
                 del self._unsent.saves[name]
 
     def _add(self, written: list[str], now: float) -> None:
@@ -191,5 +191,5 @@ class Saves:
         if not written or any(name in written and name in self._changes.was_open for name in unsent):
             return True
         lacking = self._expected.missing_from(save.shape)
-        is_waiting = bool(unsent) and not any(map(self._unsent.is_cut, unsent))
+        is_waiting = bool(unsent) and not any(map(self._unsent.failed_check, unsent))
         return is_waiting and total(written.values()).keys() <= lacking.keys()

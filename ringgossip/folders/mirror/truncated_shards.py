@@ -18,7 +18,7 @@ from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Seen
 
 
-def cut_shards(
+def truncated_shards(
     found: Mapping[str, Signature], seen: Mapping[str, Seen], records: ShareRecords
 ) -> dict[str, str]:
     """Return name -> reason for the shards that were written again without the rest of their save."""

@@ -56,8 +56,8 @@ class Unsent:
         seen = self._settling.seen[name]
         return name in self._settling.refused and seen.refused == seen.signature
 
-    def is_cut(self, name: str) -> bool:
+    def failed_check(self, name: str) -> bool:
         """Return whether a file is truncated: it fails its format check, or is an unfinished checkpoint."""
         seen = self._settling.seen.get(name)
-        is_refused = seen is not None and seen.is_cut and seen.done == seen.signature
+        is_refused = seen is not None and seen.failed_check and seen.done == seen.signature
         return is_refused or name in self._settling.unfinished

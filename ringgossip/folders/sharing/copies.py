@@ -240,7 +240,7 @@ class NamedCopies(CopyDetector):
         return not any(self._carried_by(version) or self._was_ended(version) for version in versions)
 
     def is_rejected(self, versions: Iterable[Record]) -> bool:
-        ends = {self._end_of(version) for version in versions}
+        ends = {self._unlisted_reason(version) for version in versions}
         return Unlisted.WITHDRAWN in ends and Unlisted.NO not in ends
 
     def _may_return(self, name: str) -> bool:
@@ -251,9 +251,9 @@ class NamedCopies(CopyDetector):
         return self._query.unlisted(version) is Unlisted.RETIRED
 
     def _was_ended(self, version: Record) -> bool:
-        return self._end_of(version) in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
+        return self._unlisted_reason(version) in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
 
-    def _end_of(self, version: Record) -> Unlisted:
+    def _unlisted_reason(self, version: Record) -> Unlisted:
         """Return why a version is not listed. If its name was used again since, that counts as withdrawn."""
         newest = self._query.record(version.key) or version
         if why := self._query.unlisted(newest):

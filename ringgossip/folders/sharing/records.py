@@ -126,9 +126,9 @@ class ShareRecords:
     def accept_overrides(self, settling: Settling) -> None:
         """Stop withholding the files that the user has since sent with `publish`.
 
-        A file that was only held back is marked as done. A *stump*, which was refused as the remains of an
-        interrupted save, is tried again, once for each such version. That compares its content: after a power
-        failure, a file of zeros may have the same mtime as the intact version.
+        A file that was only held back is marked as done. A *truncated save*, which was refused as the remains
+        of an interrupted save, is tried again, once for each such version. That compares its content: after a
+        power failure, a file of zeros may have the same mtime as the intact version.
         """
         # Files that were refused, were saved with a truncated one, or belong to an unfinished save.
         for name in (*settling.refused, *settling.held, *settling.unfinished):
@@ -217,7 +217,9 @@ class ShareRecords:
         ours = self.listed(folder)
         if ours is None or ours.attrs.pinned or ours.attrs.offloaded:
             return False
-        rivals = (rival for rival in self._query.rivals(ours.kind, folder) if rival.origin != ours.origin)
+        rivals = (
+            rival for rival in self._query.by_precedence(ours.kind, folder) if rival.origin != ours.origin
+        )
         return any(
             must_merge(ours, rival, self.counting(folder))
             for rival in rivals
@@ -274,7 +276,7 @@ class ShareRecords:
             # The user may have edited `metadata:`, so rebuild the metadata that the file would get now, with
             # the `facts` that were read from it. Publication adds two keys, which are no real difference: the
             # path that a file such as `latest` refers to, and the epoch, which changes when a file of games
-            # is begun again.
+            # is recreated.
             metadata = with_facts(self._share.metadata, source.facts)
             if path := named_path(record):
                 metadata.setdefault(NAMED_PATH, path)

@@ -78,7 +78,7 @@ class Seen:
     not_before: float = 0.0  # the earliest time for the next attempt
     had_name_conflict: bool = False  # with a published name, as `step-5/` has with `step-5/a.pt`
     is_truncated: bool = False  # it was refused as the remains of an interrupted save
-    is_cut: bool = False  # it failed any check of its content
+    failed_check: bool = False  # it failed any check of its content
     left_at: float | None = None  # when its save was sent, if that was too large for one batch
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since

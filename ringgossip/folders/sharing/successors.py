@@ -88,7 +88,7 @@ def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
     # Offloaded games were handed to other nodes, to be deleted here.
     if record.attrs.offloaded or record.attrs.last_offloaded or record.attrs.has_offloaded_games:
         return True
-    # A new epoch begins when the file is begun again under the same name.
+    # A new epoch begins when the file is recreated under the same name.
     if has_earlier_epoch(record):
         return True
     # An earlier version that we hold may have games that were deleted since, or lost in a restore.

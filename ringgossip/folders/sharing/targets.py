@@ -9,7 +9,7 @@ Each `Settling` has the scanned files of one entry. A `PointerTarget` is that ea
 
 `seen[name]` has a file's `signature` (size, times and inode), `since` when it has had that, and as `done` the
 signature with which it was last published or refused. Its `content` is the name and hash that were published.
-It is `busy` while it is queued for publication, and `is_cut` if it has failed its format check.
+It is `busy` while it is queued for publication, and `failed_check` if it has failed its format check.
 """
 
 from collections.abc import Iterable
@@ -93,7 +93,9 @@ def _times(after: str, entries: list[Settling]) -> dict[str, int]:
                 # An empty `step-5.pt` is no marker, but a killed save. Its pointer must wait for it.
                 is_empty = is_marker_file(entry.share.kind, seen.signature.size)
                 times = (
-                    markers if is_empty and not (seen.is_cut or has_checkpoint_suffix(path)) else checkpoints
+                    markers
+                    if is_empty and not (seen.failed_check or has_checkpoint_suffix(path))
+                    else checkpoints
                 )
                 times[path] = entry.modified(path)
     return checkpoints or markers

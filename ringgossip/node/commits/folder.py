@@ -447,7 +447,7 @@ class CommittedFolder:
     async def end_replaced(self) -> None:
         """End the names that commits have deleted, if other machines have those commits' files by now."""
         self._commits.recount(trio.current_time())
-        self.sender.end(self._commits.poll_ends())
+        self.sender.end(self._commits.poll_tombstones())
 
     async def send(self, name: str, deadline: float) -> None:
         """Commit one file that the peer itself has written."""
@@ -457,7 +457,7 @@ class CommittedFolder:
         """Return why a file's present content is not being sent; empty if it has no uncommitted change."""
         return _NOT_COMMITTED if name in self.report.changes.files else ""
 
-    def cut_names(self) -> dict[str, str]:
+    def truncated_names(self) -> dict[str, str]:
         """Return name -> reason for all uncommitted files: an interrupted save may have truncated them."""
         return dict.fromkeys(self.report.changes.files, "it is not committed")
 

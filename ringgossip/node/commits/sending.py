@@ -183,7 +183,7 @@ class Sender:
                     now = trio.current_time()
                     # Update which files other machines have. That makes deletions and waiting commits due.
                     commits.recount(now)
-                    self.end(commits.poll_ends())
+                    self.end(commits.poll_tombstones())
                     self._due += [(commit, {}) for commit in commits.take_due(now)]
                 while self._due:
                     nursery.start_soon(self._sign, *self._due.pop(0))

@@ -103,7 +103,7 @@ class Doubles:
             if is_sibling and await self._has_games_of(other, games, is_same_name=True):
                 return True
         checked: set[ArtifactKey] = set()
-        while rivals := [key for key in self._rivals(second, record) if key not in checked]:
+        while rivals := [key for key in self._preferred_files(second, record) if key not in checked]:
             for key in rivals:  # More may arrive while we read.
                 checked.add(key)
                 rival = self._query.visible(key)
@@ -112,14 +112,17 @@ class Doubles:
                 await trio.lowlevel.checkpoint()
         return False
 
-    def _rivals(self, second: SecondFile, record: Record) -> Iterator[ArtifactKey]:
+    def _preferred_files(self, second: SecondFile, record: Record) -> Iterator[ArtifactKey]:
         """Yield the files that programs find here, or soon will, and to which a second file yields."""
         query = self._query
         if record.origin == self._name:
             of_author = [record.key, *self._own_files]  # Most other names are of earlier data folders.
         else:
             of_author = [newest.key for newest in query.authored(record.origin).values()]
-        others = (*query.with_root(record.kind, record.root), *query.rivals(record.kind, record.name))
+        others = (
+            *query.with_root(record.kind, record.root),
+            *query.by_precedence(record.kind, record.name),
+        )
         for visible in filter(None, map(query.visible, (*of_author, *(other.key for other in others)))):
             is_itself = visible.key == record.key and visible.store == record.store
             if not is_itself and second.yields_to(visible) and self._is_found(visible):

@@ -32,7 +32,7 @@ _INTERVAL: Final = 10.0
 
 
 class HiddenGames:
-    """Follows the names of games that were begun again, for all delivery folders of one peer."""
+    """Follows the names of games that were recreated, for all delivery folders of one peer."""
 
     def __init__(self, engine: Engine, folders: Callable[[], Iterable[SecondPaths]]) -> None:
         self._engine = engine

@@ -277,7 +277,7 @@ class SecondPaths:
         store = self._engine.store
         changed = (*store.awaiting_repair(), *store.changed_predecessors()) if entry.is_link else ()
         for record in changed:
-            if record.key == entry.key and entry.holds(record) and not self._query.end_of_version(record):
+            if record.key == entry.key and entry.holds(record) and not self._query.version_state(record):
                 return record
         return None
 

@@ -278,8 +278,8 @@ class Attempts:
         if signature.size == 0:
             self.settling.note_empty(name, started)
         seen.is_truncated = isinstance(outcome, TruncatedSave)
-        seen.is_cut = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
-        seen.is_original &= not (seen.is_cut or isinstance(outcome, OnlyACopy))
+        seen.failed_check = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
+        seen.is_original &= not (seen.failed_check or isinstance(outcome, OnlyACopy))
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         try:
             if isinstance(outcome, Exception):

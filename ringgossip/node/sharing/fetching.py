@@ -104,9 +104,10 @@ def _resolve(tree: Tree, path: str) -> str:
         # The remote folder's real path is unknown, so take the longest ending that is listed. If that is
         # wrong, the download differs from the listing and is not used.
         steps = posixpath.normpath(target).split("/")
-        endings = ("/".join(steps[first:]) for first in range(1, len(steps)))
+        ended_versions = ("/".join(steps[first:]) for first in range(1, len(steps)))
         path = next(
-            (end for end in endings if end in tree.files or end in tree.links or end in tree.folders), ""
+            (end for end in ended_versions if end in tree.files or end in tree.links or end in tree.folders),
+            "",
         )
     return path
 

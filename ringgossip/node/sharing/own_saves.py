@@ -1,7 +1,7 @@
 """What `wait --delivered` must know of the saves in a folder of models that this node also shares.
 
-A trainer's own file stands in for the delivery of its version. After a killed save that file may be a stump,
-or the program may have deleted the last good checkpoint to make room for it.
+A trainer's own file stands in for the delivery of its version. After a killed save that file may be a
+truncated save, or the program may have deleted the last good checkpoint to make room for it.
 """
 
 import os

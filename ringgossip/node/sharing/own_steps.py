@@ -106,7 +106,7 @@ class OwnSteps:
             last.pop(_series(point.step.folder), None)
         killed: dict[Path, str] = {}
         for mirror in self._mirrors:
-            for name, why in mirror.cut_names().items():
+            for name, why in mirror.truncated_names().items():
                 steps = (step for step in (*numbered_folders(name), name) if _series(step) in last)
                 if later := next((step for step in steps if numbers(step) > last[_series(step)]), None):
                     killed.setdefault(mirror.share.folder / later, f"{name} is not whole ({why})")

@@ -25,7 +25,7 @@ from ringgossip.content.record import Record
 from ringgossip.events import Event
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.mirror.truncated_shards import cut_shards
+from ringgossip.folders.mirror.truncated_shards import truncated_shards
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.folders import (
@@ -367,7 +367,7 @@ class SharedFolder:
         folders = self._completion.scanned(self.scanner.folders.found, self.settling.seen)
         if self._names is None or not self.share.mirrors_models:
             return folders
-        return folders | cut_shards(found, self.settling.seen, self._names.records)
+        return folders | truncated_shards(found, self.settling.seen, self._names.records)
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""
@@ -467,11 +467,13 @@ class SharedFolder:
         if self.share.mirror and self._names is not None and self._names.mirror.may_hold_space:
             await self.next_scan()
 
-    def cut_names(self) -> dict[str, str]:
+    def truncated_names(self) -> dict[str, str]:
         """Return the reasons for what rule 3 of `mirror-rules.md` keeps here, and for empty folders."""
         settling = self.settling
         empty = (name for name, why in self.scanner.left_out.items() if why == EMPTY_FOLDER)
-        cut = (name for name, seen in settling.seen.items() if seen.is_cut or name in settling.unfinished)
+        cut = (
+            name for name, seen in settling.seen.items() if seen.failed_check or name in settling.unfinished
+        )
         reasons = {name: settling.why_withheld(name) for name in (*cut, *settling.held)}
         reasons |= {name.removesuffix("/") + "/": "it is empty" for name in empty}
         return {name: why for name, why in reasons.items() if why not in ("", NOT_ONE_CHECKPOINT)}

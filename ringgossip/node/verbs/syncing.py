@@ -202,7 +202,7 @@ class SyncVerbs:
         for folder in self._shares.folders():
             if not engine.closed:
                 await folder.end_replaced()
-        while not engine.closed and engine.core.query.has_unsent_name_ends():
+        while not engine.closed and engine.core.query.has_unsent_tombstones():
             await trio.sleep(_ROTATION_POLL)
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:

@@ -21,7 +21,7 @@ STALLED: Final = 30.0  # seconds without progress until callers go on without th
 BATCH: Final = 64  # records per job
 # With more unread records than this, the bulk of them waits for the names that matter: after the scan for a
 # caller to name one, and after reading an awaited one for its fetch, which has a grace period of 6 seconds.
-_MANY: Final = 256
+_MAX_EAGER_RECORDS: Final = 256
 _FOR_CALLER: Final = 3.0
 _FOR_FETCH: Final = 15.0
 _LONGEST_HOLD: Final = 60.0
@@ -121,7 +121,7 @@ class FirstRead:
             self.is_scanned = True
             self._scanned_at = now
             self._to_list |= {wanted.kind: None for wanted in self._rules.settings.want_filters}
-            if len(self._unread) > _MANY:
+            if len(self._unread) > _MAX_EAGER_RECORDS:
                 self._held_until = now + _FOR_CALLER
                 self._latest_hold = now + _LONGEST_HOLD
         return self._advanced(now)

@@ -92,7 +92,7 @@ class JointSteps:
         ready = [step for step in steps if self._is_ready(step, now)]
         if not ready:
             return
-        if ends := list(self._ends(steps)):
+        if ends := list(self._tombstones(steps)):
             groups = [ends]
         else:
             step = max(ready, key=lambda step: self._priority(step, now))
@@ -131,7 +131,7 @@ class JointSteps:
                 if record.root.startswith(root) and self._is_unsent(record) and not self._steps.of(record):
                     yield record
 
-    def _ends(self, steps: list[Step]) -> Iterator[Record]:
+    def _tombstones(self, steps: list[Step]) -> Iterator[Record]:
         """Yield the ends that the bucket lacks, and that need not wait for a successor."""
         for step in steps:
             ends = [end for end in step.ended if end.withdrawn and self._contents.sequence(end.key)]

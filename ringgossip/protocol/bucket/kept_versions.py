@@ -102,7 +102,7 @@ class KeptVersions:
             for record in dict.fromkeys((known, *kept))
             if record.sequence == newest.sequence and record != newest
         ]
-        return self._report_rivals(rivals) + self._fetch(newest, [*rivals, *kept], now)
+        return self._report_sequence_conflicts(rivals) + self._fetch(newest, [*rivals, *kept], now)
 
     def _describe(self, key_hash: bytes, now: float) -> Out:
         if len(self._contents.describing) >= _DESCRIBING or self._discovery.first_read.is_loading():
@@ -128,7 +128,7 @@ class KeptVersions:
             return []  # The newest version goes first.
         return [effect for record in missing for effect in self._older_version_repair.fetch(record, now)]
 
-    def _report_rivals(self, rivals: list[Record]) -> Out:
+    def _report_sequence_conflicts(self, rivals: list[Record]) -> Out:
         """Show an author the versions that have the sequence of its own, so that it takes a higher one."""
         origin = self._membership.peer_named(rivals[0].origin) if rivals else None
         if origin is None or origin not in self._membership.alive():

@@ -125,9 +125,9 @@ class Successors:
     def _awaits_possible_successors(self, end: Record) -> bool:
         """A mirror of 0.6.0 may have replaced a name by any listed file, of any machine of its job."""
         if _is_rotated(end):
-            possible = self._group(_MIRRORED, with_ends=False)
+            possible = self._group(_MIRRORED, with_tombstones=False)
         else:
-            own = self._group(end.origin, with_ends=False)
+            own = self._group(end.origin, with_tombstones=False)
             possible = (other for other in own if other.attrs.published_at < end.attrs.published_at)
         listed = (other for other in possible if other.kind == end.kind and not self._catalog.unlisted(other))
         return any(map(self._is_held, filterfalse(self.has_content, listed)))
@@ -205,7 +205,7 @@ class Successors:
         candidates = [
             record
             for name in (target.name, f"{target.name}/")
-            for record in self._catalog.rivals(target.kind, name)
+            for record in self._catalog.by_precedence(target.kind, name)
             if record.root.hex().startswith(target.root) and not self._catalog.unlisted(record)
         ]
         if any(map(self._contents.has, candidates)):
@@ -216,14 +216,14 @@ class Successors:
         for label in _labels(record):
             self._index.setdefault(label, []).append(record.key.hash)
 
-    def _group(self, label: int | bytes | str, *, with_ends: bool = True) -> Iterator[Record]:
+    def _group(self, label: int | bytes | str, *, with_tombstones: bool = True) -> Iterator[Record]:
         """Yield the records of a series or author, or with a root; the most recently changed first."""
         if not self._index:
             for record in self._catalog.records():
                 self._add(record)
             self._changes_left = len(self._index) + _SLACK
         records = filter(None, map(self._catalog.in_memory, _distinct(reversed(self._index.get(label, ())))))
-        wanted = (record for record in records if with_ends or not record.withdrawn)
+        wanted = (record for record in records if with_tombstones or not record.withdrawn)
         return (
             record for record in wanted if label in _labels(record) and self._catalog.is_permitted(record)
         )

@@ -579,7 +579,7 @@ class Uploads:
 
     # --- queries and time -------------------------------------------------------------------------
 
-    def awaits_end(self, newest: Record | ArchiveSummary) -> bool:
+    def awaits_tombstone(self, newest: Record | ArchiveSummary) -> bool:
         """Return whether the bucket has a version of an artifact, but not the withdrawal that follows it."""
         key_hash = newest.key_hash if isinstance(newest, ArchiveSummary) else newest.key.hash
         stored = version_of(self._contents.newest.get(key_hash, b""))[0]
@@ -598,7 +598,7 @@ class Uploads:
             is_held_up = key_hash in self._deferred or self._saves.is_waiting(key_hash)
             if newest is None or is_held_up or pending.not_before != -NEVER:
                 continue
-            if self.awaits_end(newest) and self._holders.is_ours_to_write(newest):
+            if self.awaits_tombstone(newest) and self._holders.is_ours_to_write(newest):
                 return True
         return False
 

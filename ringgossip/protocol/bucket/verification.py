@@ -17,7 +17,7 @@ from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire.messages import VERIFY, BucketNews, BucketWanted
 
-_ASK_AGAIN: Final = 5.0  # seconds between the requests of a caller that waits for a verification
+_REQUEST_INTERVAL: Final = 5.0  # seconds between the requests of a caller that waits for a verification
 _AT_ONCE: Final = 2
 
 
@@ -41,11 +41,11 @@ class Verification:
         entry = entry_of(record)
         self._verified = _recent(self._verified, now)
         self._asked_at = _recent(self._asked_at, now)
-        if self.is_verified(record, now) or now < self._asked_at.get(entry, -NEVER) + _ASK_AGAIN:
+        if self.is_verified(record, now) or now < self._asked_at.get(entry, -NEVER) + _REQUEST_INTERVAL:
             return []
         if not self._contents.has_exactly(record):
             self._uploads.on_artifact_changed(record, now, urgent=True)
-            self._asked_at[entry] = now - 0.8 * _ASK_AGAIN  # Check for the upload more often.
+            self._asked_at[entry] = now - 0.8 * _REQUEST_INTERVAL  # Check for the upload more often.
             return []
         self._asked_at[entry] = now
         readers = self._holders.ranked(record, writes=False)

@@ -437,7 +437,7 @@ class AntiEntropy:
                 yield record
             elif record.name not in names and not catalog.unlisted(record):
                 names.add(record.name)
-                yield from catalog.rivals(kind, record.name)
+                yield from catalog.by_precedence(kind, record.name)
 
     def _batches(self, packed: list[bytes], peer: PeerId) -> Out:
         size = self._settings.batch

@@ -497,7 +497,7 @@ class Authorship:
         """Return the record that a publication of this name would displace, ignoring the origin `but`."""
         if KINDS[kind].live:
             return None
-        for rival in self._catalog.rivals(kind, name):
+        for rival in self._catalog.by_precedence(kind, name):
             if rival.origin != but and (
                 not self._catalog.unlisted(rival) or self._catalog.hides_older(rival)
             ):
@@ -646,7 +646,7 @@ class Authorship:
             is_leftover(ours.attrs, rival) or self._is_from_backup(ours, rival)
         ):
             return self.publish(rollback_draft(REPUBLICATION, rival, rival, ours, self._wall(now)), now)
-        draft = replace(draft_of(REPUBLICATION, ours), begun_again=True, forced=True, stamp=ours.stamp)
+        draft = replace(draft_of(REPUBLICATION, ours), recreated=True, forced=True, stamp=ours.stamp)
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 
     @property
@@ -660,7 +660,7 @@ class Authorship:
         records = filter(None, map(self._catalog.get, blind))
         return [effect for ours in records for effect in self._judged(ours, now)]
 
-    def rival_admitted(self, rival: Record, before: Record | None, now: float) -> Out:
+    def on_other_authors_record(self, rival: Record, before: Record | None, now: float) -> Out:
         """Judge our leftover of this name again: our first exchange may have been with another newcomer."""
         ours = self._catalog.get(rival.key._replace(origin=self._signer.certificate.name))
         if ours is None:

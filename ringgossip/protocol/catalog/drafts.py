@@ -1,6 +1,6 @@
 """What a new record of ours takes from the one before it: terms, times, and a database's epoch.
 
-An epoch is the run of versions that continue one database. A database that is begun again under its old name
+An epoch is the run of versions that continue one database. A database that is recreated under its old name
 starts a new one, so that holders keep the last version of the earlier epoch (`content/descent.py`).
 """
 
@@ -148,7 +148,7 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
         return draft
     metadata = without_epoch(draft.metadata)
     before = None if known is None else known.metadata.get(EPOCH)
-    is_new = known is not None and (draft.begun_again or (is_source_gone and known.root != draft.root))
+    is_new = known is not None and (draft.recreated or (is_source_gone and known.root != draft.root))
     if is_jsonl_metadata(draft.kind, draft.metadata):
         # The store names the epochs of JSON Lines. A restored one continues an epoch whose end it has lost.
         stem = str(draft.metadata.get(EPOCH)).partition("+")[0]

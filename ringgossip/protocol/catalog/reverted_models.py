@@ -76,7 +76,7 @@ def may_begin_run(known: Record | None, draft: Draft) -> bool:
     return is_bundle(known) and known.metadata != dict(draft.metadata)  # It belongs to a new save.
 
 
-def ends_of_runs(versions: list[Record]) -> list[Record]:
+def last_versions_of_runs(versions: list[Record]) -> list[Record]:
     """Return the last version of each earlier run that is still to be kept. Both lists are newest first."""
     now = versions[0].attrs.published_at
     ends = [next(run) for _, run in groupby(versions, key=lambda record: record.attrs.resumed_at)]

@@ -285,7 +285,7 @@ class Rumors:
         """Return the time of the next round."""
         return self._next_round
 
-    def has_unsent_end(self) -> bool:
+    def has_unsent_tombstone(self) -> bool:
         """Return whether a withdrawal of ours awaits its initial broadcast."""
         return any(rumor.unsent and rumor.record.withdrawn for rumor in self._hot.values())
 

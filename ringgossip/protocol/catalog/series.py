@@ -40,7 +40,7 @@ class Series:
             return []
         if is_mirrored(record):
             names = (record.name, bundle_key(record.key).name)
-            rivals = (rival for name in names for rival in self._catalog.rivals(record.kind, name))
+            rivals = (rival for name in names for rival in self._catalog.by_precedence(record.kind, name))
             return [Expired(rival) for rival in rivals if self._catalog.cutoffs.is_cut_off(rival)]
         ended = [
             member

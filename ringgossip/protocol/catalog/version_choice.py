@@ -92,7 +92,7 @@ class Choice:
         self._started_at = context.started_at
         self._first_read = first_read
         self._last_checkpoints = last_checkpoints
-        self._endings = context.endings
+        self._ended_versions = context.ended_versions
         self._name = context.name
         self._catalog = context.catalog
         self._flags = context.flags
@@ -119,15 +119,17 @@ class Choice:
         if slot.origin:
             return self.records(slot)
         return [
-            *self._catalog.rivals(slot.kind, slot.name),
-            *self._catalog.rivals(slot.kind, f"{slot.name}/"),
+            *self._catalog.by_precedence(slot.kind, slot.name),
+            *self._catalog.by_precedence(slot.kind, f"{slot.name}/"),
         ]
 
     def listed(self, slot: Slot) -> list[Record]:
         """Return those of `records` that may count. A file hides a folder of its name."""
         if not slot.origin:
-            contenders = self._catalog.contenders
-            return contenders(slot.kind, slot.name) or contenders(slot.kind, f"{slot.name}/")
+            listed_by_precedence = self._catalog.listed_by_precedence
+            return listed_by_precedence(slot.kind, slot.name) or listed_by_precedence(
+                slot.kind, f"{slot.name}/"
+            )
         return [record for record in self.records(slot) if not self._catalog.unlisted(record)][:1]
 
     def winning_version(self, listed: list[Record]) -> Record | None:
@@ -149,12 +151,14 @@ class Choice:
             default=None,
         )
 
-    def obtainable(self, slot: Slot, *, across_ends: bool = False) -> list[tuple[Record, list[PeerId]]]:
+    def obtainable(self, slot: Slot, *, across_tombstones: bool = False) -> list[tuple[Record, list[PeerId]]]:
         """Return the versions that living members hold, the latest first, each with those members."""
         found = [
             version
             for newest in self.records(slot)
-            for version in self._older_versions.available_versions(newest.key, across_ends=across_ends)
+            for version in self._older_versions.available_versions(
+                newest.key, across_tombstones=across_tombstones
+            )
         ]
         return sorted(found, key=lambda version: precedence(version[0]))
 
@@ -291,7 +295,7 @@ class Choice:
         if local is None or slot.origin:
             return local
         # Only one name's stamps are comparable: the end of the file `best` must not hide the folder `best/`.
-        rivals = self._catalog.rivals(local.kind, local.name)
+        rivals = self._catalog.by_precedence(local.kind, local.name)
         later = (rival for rival in rivals if rival.key != local.key and is_older(local, rival))
         if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, later)):
             return None  # Its author has published again, but that version is still on its way.
@@ -312,7 +316,7 @@ class Choice:
         if newest is None:
             return local or WhenMissing.LEAVE  # The index was lost, and the record has yet to come back.
         copy = self._versions.visible(newest.key) or self._shared_storage.shared_copy(newest.key)
-        if self._endings.is_set_aside(newest.key):
+        if self._ended_versions.is_set_aside(newest.key):
             copy = None
         if delivered.is_link and copy is None:
             return local or WhenMissing.REMOVE  # The link dangles.
@@ -330,7 +334,7 @@ class Choice:
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""
         newest = next(filter(self._catalog.is_rotated_out, self._in_play(slot)), None)
-        if newest is None or is_bundle(newest) or self._endings.is_set_aside(newest.key):
+        if newest is None or is_bundle(newest) or self._ended_versions.is_set_aside(newest.key):
             return None
         held = self.readable(newest)
         return held if held is not None and self._last_checkpoints.is_last_of_series(held) else None

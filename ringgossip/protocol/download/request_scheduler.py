@@ -46,10 +46,10 @@ _HANGS = 3.0  # minimum seconds of silence until a source stops counting as acti
 # Hedging counts as cheap while it wastes at most this fraction of the received bytes. Waste arises when busy
 # peers see a cancellation too late.
 _WASTE = 0.04
-_FEW_SOURCES = 8  # With fewer active partial holders, hedge even if it is not cheap.
+_MIN_SOURCES_TO_SPARE = 8  # With fewer active partial holders, hedge even if it is not cheap.
 _MAX_DUPLICATES = 0.1  # Above this fraction of duplicates, the hedge delay is no longer capped.
-# A scheduling round visits every download. With more than 64, run at most one round per 20 ms.
-_MANY, _GATHER = 64, 0.02
+_MAX_UNPACED_DOWNLOADS = 64  # A scheduling round visits every download. With more than this,
+_ROUND_SECONDS = 0.02  # rounds are at least this far apart.
 # A source that sends over half of each chunk yields to one that needs a quarter of its bytes, unless that
 # takes eight times as long.
 _WHOLE_SHARE, _DELTA_GAIN, _MAX_SLOWDOWN = 0.5, 4, 8
@@ -248,8 +248,8 @@ class RequestScheduler:
     def fill(self, now: float) -> Out:
         """Send as many requests as windows, budget and tokens allow; best source and top rank first."""
         out: Out = []
-        if len(self._pulls) > _MANY and now < self._filled_at + _GATHER:
-            self.ask_at = self._filled_at + _GATHER
+        if len(self._pulls) > _MAX_UNPACED_DOWNLOADS and now < self._filled_at + _ROUND_SECONDS:
+            self.ask_at = self._filled_at + _ROUND_SECONDS
             return out
         self.ask_at, self._filled_at = NEVER, now
         self._found_late.clear()
@@ -413,7 +413,7 @@ class RequestScheduler:
         indices: list[int] = []
         if candidates:
             indices = pick(pull.availability.rarest(candidates), pull.count, limit, self._rng)
-        if not indices and not source.outstanding and (at_work < _FEW_SOURCES or _is_cheap(pull)):
+        if not indices and not source.outstanding and (at_work < _MIN_SOURCES_TO_SPARE or _is_cheap(pull)):
             indices = self._hedge(source, pull, usable, limit, now)
         return indices
 

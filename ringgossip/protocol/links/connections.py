@@ -65,15 +65,15 @@ _MAX_UNSENT = 64  # queued messages per peer
 AT_ONCE = 1
 SLOW_DIAL = 1.0  # seconds after which a pending dial no longer holds up the next
 PACE = 0.2  # seconds between checks while links are missing
-MANY = 16  # With more missing links than this, the check interval `PACE` grows in proportion.
-AGAIN = 30.0  # seconds before a link is requested again; `Dialing` keeps retrying meanwhile
-FEW = 4  # if more members than this join together, dialling waits until the joins stop
+LINKS_PER_PACE = 16  # With more missing links than this, the check interval `PACE` grows in proportion.
+REDIAL_SECONDS = 30.0  # seconds before a link is requested again; `Dialing` keeps retrying meanwhile
+MAX_JOINS_WITHOUT_HOLD = 4  # if more members than this join together, dialling waits until the joins stop
 QUIET = 1.0  # seconds without a join that end the wait
 # Max seconds that a burst of joins may delay dialling, and the minimum gap before the next such delay.
 MAX_HOLD = 6.0
 # A member counts as established if its boot number is this much lower than ours, which usually means that it
 # started this many seconds earlier.
-BEFORE = 30
+ESTABLISHED_SECONDS = 30
 AT_ONCE_OLD = 4  # max concurrent overlay dials to members that started well before us
 
 
@@ -358,7 +358,7 @@ class Overlay:
     def member_up(self, peer: PeerId, boot: int, now: float) -> None:
         """Schedule a link to a new member, with jitter so that not all peers dial it at once."""
         self._asked.pop(peer, None)
-        if boot < self._boot - BEFORE:
+        if boot < self._boot - ESTABLISHED_SECONDS:
             self._old[peer] = None
             self._next = min(self._next, now + PACE * self._rng.random())
             return
@@ -368,7 +368,7 @@ class Overlay:
             self._burst, self._burst_began = {}, now
         self._burst[peer], self._burst_grew = None, now
         self._next = min(self._next, now + 0.2 + 0.8 * self._rng.random())
-        if len(self._burst) > FEW:
+        if len(self._burst) > MAX_JOINS_WITHOUT_HOLD:
             hold = min(now + QUIET, self._burst_began + MAX_HOLD)
             self._next = max(self._next, hold + QUIET * self._rng.random())
 
@@ -388,7 +388,7 @@ class Overlay:
             pace = PACE
         else:
             at_once = AT_ONCE
-            pace = PACE * max(1.0, len(due) / MANY)
+            pace = PACE * max(1.0, len(due) / LINKS_PER_PACE)
         under_way = sum(now < at + SLOW_DIAL for at in self._asked.values())
         begun = due[: max(0, at_once - under_way)]
         self._asked.update(dict.fromkeys(begun, now))
@@ -398,7 +398,7 @@ class Overlay:
 
     def _is_our_turn(self, peer: PeerId, now: float) -> bool:
         """Return whether to dial. The smaller id dials first; the other only if the link stays missing."""
-        if now < self._asked.get(peer, -NEVER) + AGAIN:
+        if now < self._asked.get(peer, -NEVER) + REDIAL_SECONDS:
             return False
         return self._me < peer or now >= self._seen[peer] + self._settings.look_interval
 

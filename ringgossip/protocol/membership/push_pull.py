@@ -58,7 +58,7 @@ _MAX_PAGES = 24  # max datagrams per list; longer lists wait for a link
 _STARTER_ENTRIES = 8
 _STARTUP_SECONDS = 5.0  # seconds after startup during which everything we learn is assumed known to others
 _AGREEING_MEMBERS = 4  # stop broadcasting queued metadata once this many members report our digest
-_FEW_METAS = 16  # metadata from a sync reply is rebroadcast only up to this many entries
+_MAX_REBROADCAST_ENTRIES = 16  # metadata from a sync reply is rebroadcast only up to this many entries
 _MAX_GREETED = 64  # max members notified directly after a restart
 
 
@@ -366,7 +366,7 @@ class PushPull:
             return self._states.learn(message.certificates, sender, now)
         updates = read_updates(message.states)
         stated = {key: (boot, incarnation, state) for key, boot, incarnation, state, _ in updates}
-        spread = len(message.metas) <= _FEW_METAS and not self.is_young(now)
+        spread = len(message.metas) <= _MAX_REBROADCAST_ENTRIES and not self.is_young(now)
         out = self._hear_packed(message.metas, message.certificates, stated, Origin(sender, spread), now)
         return out + self._hear_states(updates, sender, source, now) + self._greet(now)
 

@@ -181,7 +181,7 @@ class Machines:
             rules=self.rules,
             inventory=self.inventory,
             versions=self.versions,
-            endings=self.endings,
+            ended_versions=self.ended_versions,
             replica_map=self.replica_map,
             older_records=self.older_records,
             placement=self.placement,
@@ -338,7 +338,7 @@ class Machines:
         self.forwarding = Forwarding(self.settings.rules.forward, self.started_at)
         self.versions = Versions(self.inventory, self.serving.is_pulled, restored.store)
         self.quotas: Quotas = Quotas(self.rules, self.versions.replaced_by)
-        self.endings = EndedVersions(self.catalog, self.flags, self.versions, self._has_compared)
+        self.ended_versions = EndedVersions(self.catalog, self.flags, self.versions, self._has_compared)
         self.replica_map = ReplicaMap(
             self.inventory,
             self._rng,
@@ -760,7 +760,9 @@ class Machines:
 
     def _is_record_needed(self, record: Record) -> bool:
         """Return whether we hold a version of an ended artifact, or its end has yet to reach the bucket."""
-        return bool(self.versions.held_with_claims(record.key)) or self.bucket.uploads.awaits_end(record)
+        return bool(self.versions.held_with_claims(record.key)) or self.bucket.uploads.awaits_tombstone(
+            record
+        )
 
     def _is_artifact_busy(self, key: ArtifactKey) -> bool:
         """Return whether we are publishing an artifact, or finishing its download after its expiry."""

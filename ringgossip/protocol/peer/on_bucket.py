@@ -96,7 +96,7 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     previous_entry = notice.before
     archived = m.catalog.archive.find(notice.key_hash)
     if archived is not None:  # The artifact has ended, and its record has moved from memory to disk.
-        if m.bucket.uploads.awaits_end(archived):
+        if m.bucket.uploads.awaits_tombstone(archived):
             m.catalog.recall(notice.key_hash)
         elif has_other_newest and not previous_entry:
             return []  # The first scan reports every stored artifact.

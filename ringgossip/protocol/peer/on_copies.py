@@ -226,7 +226,7 @@ def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     goes_into_trash = belongs_in_trash and m.trash.would_accept(record)
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
     # an outranked copy, or one that its author has deleted and that is set aside here for `rollback`.
-    was_delivered = was_visible and not is_outranked and not m.endings.is_set_aside(record.key)
+    was_delivered = was_visible and not is_outranked and not m.ended_versions.is_set_aside(record.key)
 
     out = _stop_holding(m, removal, now, was_visible=was_visible)
     if goes_into_trash:
@@ -289,7 +289,7 @@ def on_copy_dropped(m: Machines, record: Record, now: float) -> Out:
     out = m.replica_map.on_copy_dropped(record, at_once, now, soon)
     out += m.serving.root_lost(record.root, now)
     out += m.keep.on_copy_dropped(record)
-    if m.endings.is_set_aside(record.key) and remaining is None:
+    if m.ended_versions.is_set_aside(record.key) and remaining is None:
         out += m.undo.forget(record.key)
         # A model's sidecars, the small files that accompany it, stay as long as the model is here. Now that
         # it is gone, schedule the sweep that removes expired copies.

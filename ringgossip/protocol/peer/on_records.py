@@ -186,7 +186,7 @@ def on_record_admitted(
         if sender is not None:
             out += m.authorship.on_own_record_received(record, before, now)
     elif not KINDS[record.kind].live:
-        out += m.authorship.rival_admitted(record, before, now)
+        out += m.authorship.on_other_authors_record(record, before, now)
 
     if is_listed:
         out += m.trash.on_record_superseded(record, before)
@@ -309,7 +309,7 @@ def _report_author_change(m: Machines, record: Record, before: Record | None) ->
         return []
     others = [
         rival
-        for rival in m.catalog.rivals(record.kind, record.name)
+        for rival in m.catalog.by_precedence(record.kind, record.name)
         if rival.origin != record.origin and not m.catalog.unlisted(rival)
     ]
     if not others:

@@ -109,7 +109,9 @@ class Queries(MemberQueries):
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
-        self.rivals = m.catalog.rivals  # like `named`, without reading archived records that hide nothing
+        self.by_precedence = (
+            m.catalog.by_precedence
+        )  # like `named`, without reading archived records that hide nothing
         self.with_root = m.catalog.with_root
         self.latest = m.catalog.latest
         self.catalog_size = m.catalog.__len__
@@ -118,7 +120,7 @@ class Queries(MemberQueries):
         # Whether an artifact has ended.
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted  # the same as a bool, given only a key
-        self.end_of_version = context.endings.end_of_version  # also of an older one that has ended alone
+        self.version_state = context.ended_versions.version_state  # also of an older one that has ended alone
         self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
         self.is_current_name = m.choice.is_current_name
         self.is_beyond_count = m.retention_rules.is_beyond_count
@@ -358,10 +360,10 @@ class Queries(MemberQueries):
             keys += [record.key for record in catalog.authored(node).values()]
         return keys
 
-    def has_unsent_name_ends(self) -> bool:
+    def has_unsent_tombstones(self) -> bool:
         """Return whether a record that ends a name may still await its signature, gossip or upload."""
         m = self._m
-        return m.authorship.is_signing() or m.rumors.has_unsent_end() or m.bucket.uploads.is_ending()
+        return m.authorship.is_signing() or m.rumors.has_unsent_tombstone() or m.bucket.uploads.is_ending()
 
     def is_from_earlier_data_folder(self, record: Record) -> bool:
         """Return whether a version has our name, but its file was never published from this data folder."""
@@ -404,7 +406,7 @@ class Queries(MemberQueries):
         return sorted(set.intersection(*holder_sets))
 
     def earlier_files_elsewhere(self, key: ArtifactKey) -> set[bytes]:
-        """Return the entries of the versions from before a name was begun again, which only others hold."""
+        """Return the entries of the versions from before a name was recreated, which only others hold."""
         m = self._m
         newest = m.catalog.get(key)
         if newest is None:

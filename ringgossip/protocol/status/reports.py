@@ -26,7 +26,7 @@ REPORT_TIMEOUT = 5.0  # reply timeout in seconds; long enough for a busy machine
 STALE = 15.0  # seconds after which a report is discarded
 MAX_UNLINKED = 64  # max unlinked members to poll; the most that fit in one request
 _HELPERS = 2  # linked members asked to relay a report, until one is known to have a link
-_PASSED_AGAIN = 1.0  # max age in seconds of a cached report that is relayed
+_MAX_RELAYED_AGE = 1.0  # max age in seconds of a cached report that is relayed
 _MAX_ARRIVING = 16
 _MAX_GIVERS = 4
 
@@ -157,7 +157,7 @@ class Reports:
 
     def _help(self, requester: PeerId, keys: bytes, now: float) -> Out:
         """Relay the reports of the linked members in `keys`; rate-limited per requester."""
-        self._helped = {peer: at for peer, at in self._helped.items() if now < at + _PASSED_AGAIN / 2}
+        self._helped = {peer: at for peer, at in self._helped.items() if now < at + _MAX_RELAYED_AGE / 2}
         if not keys or requester in self._helped:
             return []
         self._helped[requester] = now
@@ -168,11 +168,11 @@ class Reports:
             if peer is None:
                 continue
             heard_at, report = self._heard.get(peer, (-NEVER, None))
-            if report is not None and now < heard_at + _PASSED_AGAIN:
+            if report is not None and now < heard_at + _MAX_RELAYED_AGE:
                 out.append(self._passed(peer, report, requester))
                 continue
             since, requesters = self._asking.get(peer, (-NEVER, {}))
-            if now >= since + _PASSED_AGAIN:
+            if now >= since + _MAX_RELAYED_AGE:
                 since = now
                 out.append(Send(peer, ReportWanted(), LINK))
             self._asking[peer] = (since, {**requesters, requester: None})

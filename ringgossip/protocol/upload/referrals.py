@@ -29,7 +29,7 @@ _TIMES = 2  # maximum redirects of one peer for a small content
 _SHORT = 2**18  # bytes; smaller contents or chunks are never redirected
 # Content with fewer chunks counts as small. Larger downloads are announced to neighbours immediately
 # (`DownloadSettings.swarm_at_once`).
-_FEW_CHUNKS = 32
+_SMALL_CONTENT_CHUNKS = 32
 _MAX_CHUNKS = 4096  # Larger contents are never redirected.
 _KEPT = 60.0  # seconds for which a content is tracked after its last grant
 _MAX_CONTENTS = 64  # contents tracked
@@ -52,7 +52,7 @@ def _may_redirect(spread: _Spread, wanted: QueuedChunk, chunks: int) -> bool:
         return False  # A drain has no time for detours.
     if chunks > 1 and not spread.seed:
         return False  # We are one of the downloaders that the seed redirects to.
-    return wanted.referred < (_TIMES if chunks < _FEW_CHUNKS else 1)
+    return wanted.referred < (_TIMES if chunks < _SMALL_CONTENT_CHUNKS else 1)
 
 
 class Referrals:
@@ -116,7 +116,7 @@ class Referrals:
         """Return the peers that a redirected requester should try."""
         others = [other for other in spread.pullers if other != peer and self._is_source_for(peer, other)]
         takers = spread.given[wanted.index]
-        if wanted.referred or chunks >= _FEW_CHUNKS or peer in takers:
+        if wanted.referred or chunks >= _SMALL_CONTENT_CHUNKS or peer in takers:
             return [taker for taker in takers if taker in others][:COPIES]
         if chunks == 1:
             return [others[max(0, len(others) - COPIES) // COPIES]]  # its parent in the tree

@@ -152,7 +152,7 @@ _PAUSE = 1.0  # seconds of idleness after which the throughput measurement resta
 _LAST_SENT = 64  # contents per peer for which sent bytes are remembered
 _BITMAP = 900_000  # maximum bitmap bytes per `Have`
 # Estimated bytes of a manifest page sent as a delta; it is charged before the page is read.
-_FEW_CHANGES = 4096
+_PAGE_DELTA_BYTES = 4096
 
 
 class Serving:
@@ -324,7 +324,7 @@ class Serving:
         bases = _bases(tuple(zip(message.levels, message.indices, strict=True)), hashes)
         largest = min(PAGE_BYTES, chunk_count(record.size, record.chunk_size) * HASH_BYTES)
         requester.pages.take(largest * len(pages), now)
-        few = min(largest, _FEW_CHANGES)
+        few = min(largest, _PAGE_DELTA_BYTES)
         self._bucket.take(largest * (len(pages) - len(bases)) + few * len(bases), now)
         known_there = tuple(bases.get(page, b"") for page in pages) if bases else ()
         related_only = self._reader_of(requester.peer) is not None

@@ -384,8 +384,10 @@ class Oracle:
         newest = here.known.get(version.key)
         if newest is None or version.key == record.key or newest.root != version.root:
             return False
-        is_own_end = newest in self.ledger.since(version.records[0]) and not self.ledger.may_be_aged(newest)
-        return is_own_end and here.unlisted(newest) == "expired"
+        is_own_tombstone = newest in self.ledger.since(version.records[0]) and not self.ledger.may_be_aged(
+            newest
+        )
+        return is_own_tombstone and here.unlisted(newest) == "expired"
 
     def is_available(self, version: Version) -> bool:
         """Return whether a version has surely not ended, and a running node that knows it has its content."""

@@ -46,7 +46,7 @@ class CommittedFolder:
         """Commit the folder; return False if it is empty, or a file is truncated."""
         commit, files = self._changes(), self._user.files
         changed = {name: files.all[self.share.kind, name] for name in commit.files}
-        if not self._scan() or any(file.is_cut for file in changed.values()):
+        if not self._scan() or any(file.failed_check for file in changed.values()):
             return False
         for name, file in changed.items():
             files.copies[file.manifest.root.hex()] = file
@@ -70,7 +70,7 @@ class CommittedFolder:
     def work(self) -> None:
         """End names, and sign the commits that are due."""
         self._commits.recount(self._clock())
-        for record, end in self._commits.poll_ends():
+        for record, end in self._commits.poll_tombstones():
             self._user.expire(record, end)
         if self._core.query.knows_own_records(self._clock()):
             for commit in self._commits.take_due(self._clock()):

@@ -23,7 +23,7 @@ class File:
     metadata: Mapping[str, Scalar] = field(default_factory=dict)
     inode: int | None = None  # None: each content has its own
     is_open: bool = False  # for writing
-    is_cut: bool = False  # It fails its format's check.
+    failed_check: bool = False  # It fails its format's check.
 
 
 class Files:

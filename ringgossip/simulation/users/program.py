@@ -124,7 +124,7 @@ class Program:
     def _write(self, spelled: str, name: str, size: int, *, is_finished: bool) -> None:
         manifest = self._world.next_content(self._index, _KIND, name, size, self._task.chunk_size)
         file = File(manifest, self._files.time(), inode=crc32(name.encode()))
-        self._files.write((_KIND, name), replace(file, is_open=not is_finished, is_cut=not is_finished))
+        self._files.write((_KIND, name), replace(file, is_open=not is_finished, failed_check=not is_finished))
         self.history.wrote(spelled, name, manifest.root if is_finished else None)
 
     def _rotate(self, keep: int) -> None:

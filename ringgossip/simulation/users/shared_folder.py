@@ -106,7 +106,7 @@ class SharedFolder:
         share, records, result = settling.share, self._entries[settling], []
         for name in settling.process_scan(found, now):
             seen = settling.seen[name]
-            if self._files.all[share.kind, name].is_cut:
+            if self._files.all[share.kind, name].failed_check:
                 continue
             if not share.after or assign_target(name, seen.signature, settling, self._entries, records, now):
                 file = Found((share.kind, name), seen.preexisting, settling.revives(name), seen.target)

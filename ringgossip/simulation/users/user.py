@@ -230,7 +230,7 @@ class User:
             forced=committed is not None,
             is_overwritten=is_overwritten,
         )
-        self._world.submit(node.index, replace(draft, begun_again=self._is_begun_again(name, file)), manifest)
+        self._world.submit(node.index, replace(draft, recreated=self._is_recreated(name, file)), manifest)
 
     def publish_found(self, found: Found, then: _Then = _nothing) -> None:
         """Publish what a scan of the shared folder has found."""
@@ -252,7 +252,7 @@ class User:
             then=answered,
         )
 
-    def _is_begun_again(self, name: Name, file: File) -> bool:
+    def _is_recreated(self, name: Name, file: File) -> bool:
         """Return whether a database lacks all games of our last version, or that version's are unknown."""
         disk, source = self._node.disk, self.published(name)
         last = disk.records.get(self._key(name))

@@ -67,7 +67,7 @@ class _Watched(msgspec.Struct):
     size: int
     chunk_size: int
     done: int | None = None  # the leading bytes that need no passing on; None until they are compared
-    tail: bytes = b""  # the hash of their end, which shows whether the file was begun again since
+    tail: bytes = b""  # the hash of their end, which shows whether the file was recreated since
     heir: str = ""
     heir_inode: int = 0
 

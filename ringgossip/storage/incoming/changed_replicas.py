@@ -4,7 +4,7 @@ Such a file is no longer the signed version, so it cannot be a predecessor
 (`protocol/replicas/deleted_games/hidden_deletions.py`),
 and no other node would accept it. It stays in damaged/, under the same limits: a rolling window costs one
 copy for each turn, other copies do not pile up, and new games come first. The names hold all the state.
-No limit applies if the replacement does not continue the file, as when it has fewer games or was begun again.
+No limit applies if the replacement does not continue the file, as when it has fewer games or was recreated.
 
 A changed database is also replaced by an older version if no node has its own any more
 (`protocol/replicas/redundancy/lost_versions.py`). It is then the last copy of its newest games, and stays

@@ -152,7 +152,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -
             with holdings.renaming, contextlib.suppress(OSError):
                 old.path, old.kind = path, StoredFileKind.REPLICA
                 remove(path if old.forgotten else link)
-                _cut_back(fd, old.signature)
+                _truncate_back(fd, old.signature)
             if isinstance(problem, OSError):
                 raise store_error(problem, f"{path} cannot be extended") from None
             raise
@@ -178,7 +178,7 @@ def _commit(holdings: Holdings, record: Record, old: StoredFile, new: StoredFile
     holdings.table.link(record, new)
 
 
-def _cut_back(fd: int, signature: Signature) -> None:
+def _truncate_back(fd: int, signature: Signature) -> None:
     os.ftruncate(fd, signature.size)
     set_mtime(fd, signature.mtime)
     sync_file(fd)
@@ -194,4 +194,4 @@ def undo_appends(holdings: Holdings) -> None:
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # It then counts as damaged.
             stack.callback(os.close, fd := os.open(holdings.layout.found(row.path), _APPEND))
             if row.record.size < os.fstat(fd).st_size <= longer.size:
-                _cut_back(fd, row.signature)
+                _truncate_back(fd, row.signature)

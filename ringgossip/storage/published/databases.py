@@ -113,7 +113,7 @@ class DatabaseReader:
         inspection = taken.inspection() if rules.has_games else inspection
         row = self._rows.remember(rules, path, taken.source_signature, stored, inspection)
         self._rows.remember_state(rules, path, taken.source_signature, state)
-        begun_again = taken.begun_again and last is not None and last.root != stored.root
+        recreated = taken.recreated and last is not None and last.root != stored.root
         read = SourceRead(
             stored,
             row,
@@ -124,7 +124,7 @@ class DatabaseReader:
             full_pass=taken.full_pass,
             deletion=taken.deletion,
         )
-        return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
+        return read._replace(sample=taken.sample, recreated=recreated) if rules.has_games else read
 
     def _resume_following(self, path: Path, stored: StoredFile, fingerprint: bytes) -> None:
         """Spare a large database that has not changed since our last run the pass for its next game."""

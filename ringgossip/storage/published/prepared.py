@@ -34,7 +34,7 @@ class Prepared:
     full_pass: bool = False  # Its snapshot took more than the followed pages of a database.
     modified_ns: int = 0  # mtime of the source; 0: unknown
     # An SQLite database that does not continue the one that this data folder last published under this name.
-    begun_again: bool = False
+    recreated: bool = False
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
     parts: bytes = b""  # see `VersionAttributes.parts`; the publisher adds them
     file_names: bytes = b""  # likewise
@@ -55,7 +55,7 @@ class SourceRead(NamedTuple):
     cost: float = 0.0
     full_pass: bool = False
     sample: bytes = b""
-    begun_again: bool = False
+    recreated: bool = False
     deletion: Deletion = NO_DELETION
 
 

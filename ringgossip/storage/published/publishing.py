@@ -124,7 +124,7 @@ class Publishing:
             snapshot_cost=taken.cost,
             full_pass=taken.full_pass,
             modified_ns=min(max([0, *(mtime for mtime, _ in files)]), 2**63 - 1),
-            begun_again=taken.begun_again,
+            recreated=taken.recreated,
             deletion=taken.deletion,
             files=() if stored.listing is None else files,
             evidence=taken.evidence,

@@ -124,7 +124,7 @@ class SnapshotTaken:
     writer_stall: float = 0.0  # How long the source's writer was blocked from committing.
     configs: str = ""  # The games' boards and player counts.
     sample: bytes = b""  # A few of its games (`samples.py`).
-    begun_again: bool = False  # It does not continue the version that the sample `earlier` is from.
+    recreated: bool = False  # It does not continue the version that the sample `earlier` is from.
     overlay: Sequence[int] | None = None  # If the file is an overlay, the chunks that it stores.
     deletion: Deletion = NO_DELETION  # since the version that the sample `earlier` is from
     is_synced: bool = True  # see `Reading.in_batch`

@@ -196,7 +196,7 @@ class GrowingSource:
         if shared < (1 - MAX_SHARE) * chunk_count(self.size, self._chunk_size):
             return 0
         if not base.startswith(hash_bytes(self._chunk(0))):
-            return 0  # The file was begun again.
+            return 0  # The file was recreated.
         return shared
 
     def _copy_trusted(self, fd: AnyFile, trusted: bytes, base: bytes, there: bytes) -> None:

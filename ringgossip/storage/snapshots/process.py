@@ -59,7 +59,7 @@ from ringgossip.storage.snapshots.samples import (
     emptied_games,
     file_identity,
     follow_renamed_columns,
-    is_begun_again,
+    is_recreated,
     lacks_sampled_game,
     take_sample,
 )
@@ -101,7 +101,7 @@ class _Examiner:
     counts: GameCounts
     sample: bytes
     rows: int
-    begun_again: bool
+    recreated: bool
     _finished: tuple[list[Run], FinishedGames] | None
     _emptied: Run = b""
     _deleted_rows = NO_DELETION
@@ -127,12 +127,12 @@ class _Examiner:
         if runs is not None:
             sample.finished = summarise(runs)
             self._finished = runs, sample.finished
-        self.begun_again = False
+        self.recreated = False
         if self._earlier:
             continuity = self._known.continuity(self._earlier)
             earlier = Sample.unpack(self._earlier)
             follow_renamed_columns(database, self._file, earlier)
-            self.begun_again = is_begun_again(database, self._file, earlier, continuity)
+            self.recreated = is_recreated(database, self._file, earlier, continuity)
             self._emptied = emptied_games(database, earlier)
             # Up to 0.5.0, a version has only its sample to compare with.
             self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
@@ -143,13 +143,13 @@ class _Examiner:
     def deletion(self) -> Deletion:
         """Return what the finished snapshot lacks of the earlier version."""
         known, sequence = self._known, self._sequence
-        earlier = Sample() if self.begun_again else Sample.unpack(self._earlier)
-        deletion = NO_DELETION if self.begun_again else self._deleted_rows
+        earlier = Sample() if self.recreated else Sample.unpack(self._earlier)
+        deletion = NO_DELETION if self.recreated else self._deleted_rows
         if self._finished is None:
             return deletion
         known.roster.published(self._name, sequence, earlier.finished)
         deletion = deletion.combined(known.roster.compare(*self._finished, sequence, self._emptied))
-        return Deletion(1, sequence) if self._lost_unsummarised and not self.begun_again else deletion
+        return Deletion(1, sequence) if self._lost_unsummarised and not self.recreated else deletion
 
 
 def take_snapshot(
@@ -258,7 +258,7 @@ def take_snapshot(
         "only_changes": written.only_changes,
         "overlay": written.overlay,
         "sample": examiner.sample.hex(),
-        "begun_again": examiner.begun_again,
+        "recreated": examiner.recreated,
         "deletion": examiner.deletion(),
     }
     return facts, written.hashes

@@ -1,4 +1,4 @@
-"""Detect that a database was begun again, from a small sample of the games that it had before.
+"""Detect that a database was recreated, from a small sample of the games that it had before.
 
 A new database may reuse ids, so a sampled game is compared by content: by its last moves if `game_moves` has
 them, else by the values of its row that were not NULL. A game in progress may change in any way; without
@@ -218,7 +218,7 @@ def follow_renamed_columns(database: Queryable, file: str, earlier: Sample) -> N
                 table.key = renamed.key
 
 
-def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: Continuity) -> bool:
+def is_recreated(database: Queryable, file: str, earlier: Sample, continuity: Continuity) -> bool:
     """Return whether `database` does not continue the version that `earlier` was taken from."""
     if earlier.games is None:
         return file != earlier.file and not _has_rows(database, file, earlier)

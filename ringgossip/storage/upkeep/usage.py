@@ -75,8 +75,10 @@ def damaged(data: Path) -> list[Damaged]:
     for path in sorted(_children(data / "damaged")):
         is_copy = path.name.startswith(("replicas-", "snapshots-", "published-", "partial-"))
         # A name this long may have been truncated, losing the prefix that marks a copy.
-        is_cut = len(path.name.encode(errors="replace")) > 190
-        found.append(Damaged(path, _size(path, set()), (is_copy or is_cut) and not path.name.endswith("@0")))
+        is_truncated = len(path.name.encode(errors="replace")) > 190
+        found.append(
+            Damaged(path, _size(path, set()), (is_copy or is_truncated) and not path.name.endswith("@0"))
+        )
     return found
 
 

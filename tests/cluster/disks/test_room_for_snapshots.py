@@ -42,7 +42,7 @@ def test_offload_from_a_full_disk_frees_the_file(cluster: Cluster, tmp_path: Pat
 
 
 @pytest.mark.linux
-def test_file_that_is_begun_again_frees_its_space(cluster: Cluster, tmp_path: Path) -> None:
+def test_file_that_is_recreated_frees_its_space(cluster: Cluster, tmp_path: Path) -> None:
     worker, trainer = cluster.node("worker").start(constants=FULL), cluster.node("trainer").start()
     path = large_games(tmp_path / "games.db", 50)
     first = worker.client.publish("games", path).artifact

@@ -14,7 +14,7 @@ from ringgossip.content.kinds.end_markers import lacks_end
 WEIGHTS = Random(0).randbytes(20_000)
 
 
-def is_cut(content: bytes, suffix: str = "") -> bool:
+def is_truncated(content: bytes, suffix: str = "") -> bool:
     return lacks_end(BytesIO(content), len(content), suffix)
 
 
@@ -41,13 +41,13 @@ WHOLE = {
 
 @pytest.mark.parametrize("suffix", WHOLE)
 def test_only_a_cut_file_lacks_its_end(suffix):
-    assert is_cut(WHOLE[suffix][:8192], suffix) and not is_cut(WHOLE[suffix], suffix)
+    assert is_truncated(WHOLE[suffix][:8192], suffix) and not is_truncated(WHOLE[suffix], suffix)
 
 
 def test_hdf5_that_was_not_closed_must_be_flushed():
-    assert is_cut(hdf5(2048, is_open=True)) and not is_cut(hdf5(36 + len(WEIGHTS), is_open=True))
+    assert is_truncated(hdf5(2048, is_open=True)) and not is_truncated(hdf5(36 + len(WEIGHTS), is_open=True))
 
 
 def test_json_lines_and_unknown_content_pass():
-    assert not is_cut(b'{"loss": 1}\n{"lo', ".json")
-    assert not is_cut(WHOLE[".gz"] + b"signature") and not is_cut(b"\xc1", ".msgpack")
+    assert not is_truncated(b'{"loss": 1}\n{"lo', ".json")
+    assert not is_truncated(WHOLE[".gz"] + b"signature") and not is_truncated(b"\xc1", ".msgpack")

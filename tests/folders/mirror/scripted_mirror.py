@@ -105,8 +105,8 @@ class ScriptedMirror:
         partners = pack_save([SavedFile(name, b"root", _SIZE) for name in names])
         for name in names:
             seen = self._settling.seen[name]
-            seen.tried_at, seen.is_cut = self._now, name in self._cut
-            if seen.is_cut:
+            seen.tried_at, seen.failed_check = self._now, name in self._cut
+            if seen.failed_check:
                 seen.done = seen.signature
                 self._settling.refuse(name, seen.signature, "it is cut")
             elif is_whole:

@@ -202,7 +202,7 @@ def test_commit_cannot_be_signed_before_it_is_due() -> None:
     ],
 )
 def test_deleted_name_ends_when_its_commit_has_arrived(script: str, ending: list[str]) -> None:
-    assert [record.name for record, _ in Driver(f"send x, {script}").commits.poll_ends()] == ending
+    assert [record.name for record, _ in Driver(f"send x, {script}").commits.poll_tombstones()] == ending
 
 
 @pytest.mark.parametrize(

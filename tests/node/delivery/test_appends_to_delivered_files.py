@@ -200,7 +200,7 @@ async def test_slow_rewrite_is_compared_to_its_end(start, a, b):
 
 
 @on(a=PAIR["a"], b=COPIES)
-async def test_lines_reach_a_copy_that_is_open_for_writing_until_it_is_begun_again(start, a, b):
+async def test_lines_reach_a_copy_that_is_open_for_writing_until_it_is_recreated(start, a, b):
     copy = await delivered(a, b, "a/g.jsonl")
     with copy.open("r+b") as file:
         for count in 1, 20_000:

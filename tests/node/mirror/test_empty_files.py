@@ -9,7 +9,7 @@ from tests.helpers.artifacts import Origin, manifest_of
 
 
 @pytest.mark.parametrize(
-    ("name", "size_before", "was_empty_before", "is_cut"),
+    ("name", "size_before", "was_empty_before", "is_truncated"),
     [
         ("failed.txt", 5000, False, True),
         ("failed.txt", 5000, True, False),
@@ -20,9 +20,9 @@ from tests.helpers.artifacts import Origin, manifest_of
     ],
 )
 def test_only_a_report_that_was_empty_before_may_be_empty(
-    tmp_path, name, size_before, was_empty_before, is_cut
+    tmp_path, name, size_before, was_empty_before, is_truncated
 ):
     (tmp_path / name).touch()
     before = Origin().record(manifest_of(1, size=size_before), name, "models")
-    with pytest.raises(TruncatedSave) if is_cut else nullcontext():
+    with pytest.raises(TruncatedSave) if is_truncated else nullcontext():
         check_save(tmp_path / name, Expectation(name, before, True, was_empty_before=was_empty_before))

@@ -90,7 +90,7 @@ async def test_first_save_of_an_archive_is_no_log(run: Run) -> None:
 
 
 async def fill_a_mapping(run: Run) -> None:
-    (path := run.folder / "array").write_bytes(b"x" * (1 << 20))  # Zeros would look like a stump.
+    (path := run.folder / "array").write_bytes(b"x" * (1 << 20))  # Zeros would look like a truncated save.
     if has_writer(path) is None:
         pytest.skip("this file system does not know who writes a file")
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as array:

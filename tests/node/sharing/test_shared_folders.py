@@ -394,8 +394,8 @@ def test_names_collide_case_insensitively(name: str, other: str, collide: bool) 
     names = OwnNames()
     for published in ("unrelated", other):
         names.add("models", published)
-    assert next(names.rivals("models", name), None) == (other if collide else None)
-    assert next(names.rivals("npz", name), None) is None
+    assert next(names.conflicting_names("models", name), None) == (other if collide else None)
+    assert next(names.conflicting_names("npz", name), None) is None
 
 
 def test_of_two_names_that_are_published_at_once_one_is_refused() -> None:
@@ -522,4 +522,6 @@ def test_own_names_forget_what_is_archived() -> None:
     names = OwnNames(is_archived=lambda kind, name: name.startswith("job"))
     for name in "Best", *(f"job-{number}/games.db" for number in range(100)):
         names.add("games", name)
-    assert len(names._at) + len(names._below) < 6 and list(names.rivals("games", "best")) == ["Best"]
+    assert len(names._at) + len(names._below) < 6 and list(names.conflicting_names("games", "best")) == [
+        "Best"
+    ]

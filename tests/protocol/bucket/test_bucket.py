@@ -286,7 +286,7 @@ def test_games_from_before_a_database_shrank_come_back_too(skipped: tuple[int, .
     assert [record.metadata["games_total"] for record in held] == [200, 100]
 
 
-def begun_again(world: World, index: int, wait: float = 70.0) -> Record:
+def recreated(world: World, index: int, wait: float = 70.0) -> Record:
     """Give a node a new disk, and let it publish a new database under the old name."""
     world.crash(index, machine=True)
     world.wipe(index)
@@ -320,7 +320,7 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
     keys: Bucket | None,
 ) -> None:
     world = started(spec("worker", KEYS), collector(keys), first=1)
-    epochs = [publish(world, 0, "games", "games.db"), *(begun_again(world, 0, wait=15.0) for _ in range(8))]
+    epochs = [publish(world, 0, "games", "games.db"), *(recreated(world, 0, wait=15.0) for _ in range(8))]
     world.start(1)
     world.run(20.0)
     assert set(core(world, 1).query.claimed_versions(epochs[0].key)) == set(epochs)
@@ -331,7 +331,7 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
 def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucket | None) -> None:
     world = started(spec("worker", KEYS, want=()), collector(keys), first=1)
     first, second = (publish(world, 0, "games", "games.db", wait=70.0) for _ in range(2))
-    begun_again(world, 0)
+    recreated(world, 0)
     objects, key = bucket_of(world).objects, layout.file_key(second)
     missing = objects.pop(key)
     world.start(1)
@@ -350,7 +350,7 @@ def test_equal_sequence_from_a_new_data_folder_hides_no_games(size: int, survive
     old = publish(world, 0, "games", "games.db", size=size)
     world.crash(1, machine=True)
     world.wipe(1)
-    new = begun_again(world, 0)
+    new = recreated(world, 0)
     assert old.sequence == new.sequence
     world.restart(1)
     world.run(100.0)
@@ -366,7 +366,7 @@ def test_earlier_epoch_that_the_bucket_lacks_is_uploaded_for_a_drain(keys: Bucke
     world = started(spec("worker", KEYS, want=()), spec("holder", keys))
     world.nodes[0].bucket_jobs.outage = world.nodes[1].bucket_jobs.outage = "its server has an error"
     old = publish(world, 0, "games", "games.db")
-    new = begun_again(world, 0)
+    new = recreated(world, 0)
     assert bucket_of(world).has(new)
     world.nodes[1].bucket_jobs.outage = ""
     world.run(300.0)
@@ -375,7 +375,7 @@ def test_earlier_epoch_that_the_bucket_lacks_is_uploaded_for_a_drain(keys: Bucke
 
 def test_drain_audits_an_earlier_epoch() -> None:
     world = started(spec("worker", want=()), spec("holder", KEYS))
-    old, _ = publish(world, 0, "games", "games.db"), begun_again(world, 0)
+    old, _ = publish(world, 0, "games", "games.db"), recreated(world, 0)
     give_back(world, 0)
     del bucket_of(world).objects[layout.file_key(old)]
     assert drain(world, 1, seconds=60.0).below == () and bucket_of(world).has(old)

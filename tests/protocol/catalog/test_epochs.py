@@ -1,4 +1,4 @@
-"""A database that is begun again under its old name does not supersede the earlier one."""
+"""A database that is recreated under its old name does not supersede the earlier one."""
 
 from dataclasses import replace
 
@@ -72,7 +72,7 @@ def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only(wanti
         world.crash(late)
     world.run(90.0)
     first = batch(world)
-    batch(world, 200, begun_again=True)
+    batch(world, 200, recreated=True)
     world.restart(2)
     assert world.run_until(lambda: "n2" in held_by(world, first), 120.0) is not None
     world.run(5.0)
@@ -90,7 +90,7 @@ def test_earlier_epoch_ends_seconds_after_its_own_last_version():
     world.checks.removals_are_judged = True  # S2 knows no lifetimes of epochs.
     first = batch(world)
     world.run(200.0)
-    second = batch(world, 200, begun_again=True)
+    second = batch(world, 200, recreated=True)
     world.run(50.0)
     assert "n1" in held_by(world, first)
     world.run(100.0)
@@ -115,7 +115,7 @@ def test_short_drain_moves_many_epochs_and_counts_them():
     world = cluster(TAKES, TAKES)
     world.crash(1)
     for _ in range(12):
-        batch(world, begun_again=True)
+        batch(world, recreated=True)
     assert len(core(world, 0).query.under_replicated(world.now)) >= 11
     world.restart(1)
     world.run(1.0)
@@ -130,7 +130,7 @@ def test_later_epoch_is_no_pledge_for_an_earlier_one():
     world.crash(3)
     first = batch(world)
     world.crash(1)
-    batch(world, 200, begun_again=True)
+    batch(world, 200, recreated=True)
     world.restart(3)
     world.run(100.0)
     world.restart(1)

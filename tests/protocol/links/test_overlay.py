@@ -15,7 +15,7 @@ from ringgossip.protocol.links.connections import (
 from ringgossip.protocol.settings import LinkSettings
 
 BOOT = 1_800_000_000
-MANY = [PeerId(hash_bytes(str(number).encode())[:16]) for number in range(200)]
+PEERS = [PeerId(hash_bytes(str(number).encode())[:16]) for number in range(200)]
 
 
 def neighbours(me: PeerId, alive: list[PeerId], linked: set[PeerId]) -> Overlay:
@@ -31,7 +31,7 @@ def neighbours(me: PeerId, alive: list[PeerId], linked: set[PeerId]) -> Overlay:
 
 
 def test_a_small_cluster_is_a_full_mesh_within_seconds() -> None:
-    alive = sorted(MANY[:5])
+    alive = sorted(PEERS[:5])
     asked: set[tuple[PeerId, PeerId]] = set()
     for me in alive:
         machine = neighbours(me, alive, set())
@@ -45,38 +45,38 @@ def test_a_small_cluster_is_a_full_mesh_within_seconds() -> None:
 
 
 def test_a_large_cluster_is_one_graph_of_bounded_degree() -> None:
-    links: dict[PeerId, set[PeerId]] = {me: set() for me in MANY}
-    for me in MANY:
-        chosen = neighbours(me, MANY, set()).chosen()
+    links: dict[PeerId, set[PeerId]] = {me: set() for me in PEERS}
+    for me in PEERS:
+        chosen = neighbours(me, PEERS, set()).chosen()
         assert len(chosen) == LinkSettings().degree
         for other in chosen:
             links[me].add(other)
             links[other].add(me)
     assert max(map(len, links.values())) < 5 * LinkSettings().degree
-    reached, edge = {MANY[0]}, [MANY[0]]
+    reached, edge = {PEERS[0]}, [PEERS[0]]
     while edge:
         for other in links[edge.pop()] - reached:
             reached.add(other)
             edge.append(other)
-    assert len(reached) == len(MANY)
+    assert len(reached) == len(PEERS)
 
 
 def test_existing_link_is_not_requested_again() -> None:
-    machine = neighbours(MANY[0], MANY[:5], set(MANY[1:5]))
+    machine = neighbours(PEERS[0], PEERS[:5], set(PEERS[1:5]))
     assert machine.wake(machine.next_wakeup()) == []
 
 
 def test_a_new_member_is_linked_soon() -> None:
-    machine = neighbours(MANY[0], MANY[:2], set())
+    machine = neighbours(PEERS[0], PEERS[:2], set())
     machine.wake(machine.next_wakeup())
     later = machine.next_wakeup()
-    machine.member_up(MANY[1], BOOT, later - 3.0)
+    machine.member_up(PEERS[1], BOOT, later - 3.0)
     assert machine.next_wakeup() <= later - 2.0
 
 
 def test_links_open_one_at_a_time_and_hung_dial_times_out() -> None:
     linked: set[PeerId] = set()
-    me, *others = sorted(MANY[:11])
+    me, *others = sorted(PEERS[:11])
     machine = neighbours(me, [me, *others], linked)
     hangs, asked = others[3], 0
     while len(linked) < 9:
@@ -90,16 +90,16 @@ def test_links_open_one_at_a_time_and_hung_dial_times_out() -> None:
 
 
 def test_dialing_waits_until_a_join_burst_ends() -> None:
-    machine = neighbours(MANY[0], MANY[:21], set())
+    machine = neighbours(PEERS[0], PEERS[:21], set())
     for number in range(1, 21):
-        machine.member_up(MANY[number], BOOT, 10.0 + number * 0.05)
+        machine.member_up(PEERS[number], BOOT, 10.0 + number * 0.05)
     last = 11.0
     assert last + QUIET <= machine.next_wakeup() <= last + 2 * QUIET
     assert machine.wake(last + QUIET - 0.01) == []
 
 
 def test_rejoining_node_does_not_treat_old_members_as_a_join_burst() -> None:
-    me, *others = sorted(MANY[:41])
+    me, *others = sorted(PEERS[:41])
     linked: set[PeerId] = set()
     machine = neighbours(me, [me, *others], linked)
     for peer in others:
@@ -113,9 +113,9 @@ def test_rejoining_node_does_not_treat_old_members_as_a_join_burst() -> None:
 
 
 def test_continuous_joins_delay_dialing_only_up_to_a_limit() -> None:
-    machine = neighbours(MANY[0], MANY, set())
+    machine = neighbours(PEERS[0], PEERS, set())
     for number in range(1, 200):
-        machine.member_up(MANY[number], BOOT, number * 0.1)
+        machine.member_up(PEERS[number], BOOT, number * 0.1)
         if machine.wake(number * 0.1):
             break
     assert MAX_HOLD <= number * 0.1 <= MAX_HOLD + 2 * QUIET
@@ -123,8 +123,8 @@ def test_continuous_joins_delay_dialing_only_up_to_a_limit() -> None:
 
 def first_link(comers: list[tuple[float, PeerId]]) -> float:
     """Return the time of the first link request while `comers` (time, peer) join."""
-    here = [MANY[0]]
-    machine = neighbours(MANY[0], here, set())
+    here = [PEERS[0]]
+    machine = neighbours(PEERS[0], here, set())
     for at, peer in comers:
         while machine.next_wakeup() < at:
             now = machine.next_wakeup()
@@ -136,16 +136,16 @@ def first_link(comers: list[tuple[float, PeerId]]) -> float:
 
 
 def test_one_restarting_member_is_not_a_join_burst() -> None:
-    assert first_link([(1.0 + 0.05 * number, MANY[1]) for number in range(200)]) < 3.0
+    assert first_link([(1.0 + 0.05 * number, PEERS[1]) for number in range(200)]) < 3.0
 
 
 def test_repeated_join_bursts_do_not_block_dialing() -> None:
-    comers = [(1.0 + 1.001 * burst, peer) for burst in range(60) for peer in MANY[1:9]]
+    comers = [(1.0 + 1.001 * burst, peer) for burst in range(60) for peer in PEERS[1:9]]
     assert first_link(comers) <= 1.0 + MAX_HOLD + 2 * QUIET
 
 
 def test_unreachable_old_members_do_not_block_links_to_new_ones() -> None:
-    me, *others = sorted(MANY[:12])
+    me, *others = sorted(PEERS[:12])
     old, new = others[:10], others[10]
     machine = neighbours(me, [me, *others], set())
     for peer in old:

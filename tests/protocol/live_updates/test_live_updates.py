@@ -219,7 +219,7 @@ def test_all_learn_at_once_when_the_author_or_a_holder_leaves(world, who) -> Non
     "fields",
     [
         {"scanned": False},
-        {"begun_again": True},
+        {"recreated": True},
         {"attrs": VersionAttributes(versions=3)},
         {"attrs": VersionAttributes(offloaded=True)},
     ],

@@ -40,7 +40,7 @@ def lacking(name: str, size: int, *givers: str, rate: int = MB, kind: str = "gam
     )
 
 
-MANY = [whole(f"gpu-{number}") for number in range(37)]
+FLEET = [whole(f"gpu-{number}") for number in range(37)]
 
 
 @pytest.mark.parametrize(
@@ -48,9 +48,9 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
     [
         ([NodeView("a", MemberState.LEFT)], ["no node"], "trouble"),
         ([whole("a")], ["1 node", "everything"], "good"),
-        (MANY, ["37 nodes", "all"], "good"),
+        (FLEET, ["37 nodes", "all"], "good"),
         (
-            [*MANY, lacking("vast-9913", 14 * MB, "gpu-3", rate=700_000)],
+            [*FLEET, lacking("vast-9913", 14 * MB, "gpu-3", rate=700_000)],
             ["38", "37", "vast-9913", "14.0 MiB", "games", "gpu-3", "21 s"],
             "moving",
         ),

@@ -8,7 +8,7 @@ from tests.helpers.small_study import verdicts
 
 pytestmark = pytest.mark.slow
 
-FEW = {"n": 16, "lasting": 10.0, "cells": [[6, 9.0, 0.02]]}
+SMALL_SETUP = {"n": 16, "lasting": 10.0, "cells": [[6, 9.0, 0.02]]}
 
 
 def test_blocked_members_are_found_as_soon_as_published() -> None:
@@ -26,13 +26,13 @@ def test_shorter_suspicion_timeout_is_out_of_tolerance() -> None:
 
 
 def test_lifeguard_avoids_the_false_positives_of_swim() -> None:
-    rows = verdicts("lifeguard-false-positives", "", 1, **FEW)
+    rows = verdicts("lifeguard-false-positives", "", 1, **SMALL_SETUP)
     assert [row.within for row in rows.values()] == [True] * 3
     assert rows["SWIM's, a run"].measured > 5
 
 
 def test_false_positives_without_lifeguard_are_out_of_tolerance() -> None:
-    rows = verdicts("lifeguard-false-positives", "", 1, **FEW, beta=1, health=False)
+    rows = verdicts("lifeguard-false-positives", "", 1, **SMALL_SETUP, beta=1, health=False)
     row = rows["Lifeguard's share of SWIM's"]
     assert row.measured == 1.0 and not row.within
     assert "Judged: at most 0.05." in row.notes

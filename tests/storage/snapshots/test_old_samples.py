@@ -36,4 +36,4 @@ def test_deletions_are_found_that_a_sample_of_0_5_does_not_show(tmp_path: Path) 
         for name, deletion in CHANGES.items():
             run(tmp_path / name, deletion + fill_sql("games", "NULL, i", 10))
             prepared = store.prepare("games", tmp_path / name, name)
-            assert (bool(prepared.deletion.games), prepared.begun_again) == (bool(deletion), False), name
+            assert (bool(prepared.deletion.games), prepared.recreated) == (bool(deletion), False), name

@@ -22,7 +22,11 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
     """Return a row for each copy of an artifact that has ended and, with `force`, for the trash."""
     # Remove old versions first. Otherwise an outdated version could be left as the only local one.
     held = sorted(m.inventory.versions(), key=lambda record: record.sequence)
-    ended = [record for record in held if m.endings.end_reason(record) and record not in request.users_files]
+    ended = [
+        record
+        for record in held
+        if m.ended_versions.unlisted_reason(record) and record not in request.users_files
+    ]
     # Sidecars can go only after their file.
     files = [record for record in ended if not is_bundle(record)]
     sidecar_bundles = [record for record in ended if is_bundle(record)]
@@ -39,7 +43,7 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
 
 def _row_of(m: Machines, record: Record) -> GcRow:
     is_newest = m.versions.visible(record.key) == record
-    return GcRow(record, is_newest, m.endings.end_reason(record))
+    return GcRow(record, is_newest, m.ended_versions.unlisted_reason(record))
 
 
 def _empty_trash(m: Machines, reported: set[Record], *, dry_run: bool) -> Task[list[GcRow]]:

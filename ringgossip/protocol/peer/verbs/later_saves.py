@@ -80,7 +80,7 @@ def warnings_of(m: Machines, save: list[Record], later: list[Record], deadline: 
     lines = []
     for record in later[:_MAX_NAMED]:
         slot = Slot(kind, ANY_AUTHOR, record.name)
-        announced = yield from versions.find(m, slot, deadline, across_ends=True)
+        announced = yield from versions.find(m, slot, deadline, across_tombstones=True)
         ended = [version for version in history if version.key.name == record.name]
         warning = _warning(record, versions.merge_listings(kind, announced, ended), saved_at)
         if warning:

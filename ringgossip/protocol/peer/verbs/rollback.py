@@ -289,7 +289,7 @@ def _is_current_content(m: Machines, record: Record) -> bool:
 
 
 def _is_available(m: Machines, record: Record) -> bool:
-    available = m.older_versions.available_versions(record.key, across_ends=True)
+    available = m.older_versions.available_versions(record.key, across_tombstones=True)
     return any(version == record for version, _holders in available)
 
 

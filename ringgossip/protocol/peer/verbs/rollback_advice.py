@@ -30,7 +30,7 @@ def _why_not_in_history(
     m: Machines, slot: Slot, sequence: int, newest_records: Sequence[Record], deadline: float
 ) -> Task[str]:
     """Return why a name's history lacks this version, with the command for the last one before it."""
-    announced = m.choice.obtainable(slot, across_ends=True)
+    announced = m.choice.obtainable(slot, across_tombstones=True)
     ended = yield from versions.ended_versions(m, slot, deadline)
     cause = versions.why_unavailable(m, slot, sequence, ended)
     if any(record.withdrawn and record.sequence == sequence for record in newest_records):

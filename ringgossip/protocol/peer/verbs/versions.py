@@ -38,12 +38,12 @@ _MAX_NAMED: Final = 10  # Most version numbers that an error message lists.
 
 
 def find(
-    m: Machines, slot: Slot, deadline: float, sequence: int | None = None, *, across_ends: bool = False
+    m: Machines, slot: Slot, deadline: float, sequence: int | None = None, *, across_tombstones: bool = False
 ) -> Task[list[tuple[Record, list[PeerId]]]]:
     """Query peers for the records that we lack, and return the available versions with their holders.
 
-    With `sequence`, wait only for the records with that version number. With `across_ends`, include those
-    from before a mirror ended the name, which only a user may bring back.
+    With `sequence`, wait only for the records with that version number. With `across_tombstones`, include
+    those from before a mirror ended the name, which only a user may bring back.
     """
     yield from wait_for_catalog(m, slot, deadline)
     deadline = min(deadline, m.tasks.now + QUERY_TIMEOUT)
@@ -55,14 +55,14 @@ def find(
         yield Pause(out, m.tasks.now)
     while any(m.older_versions.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
         yield Pause([], deadline)
-    return m.choice.obtainable(slot, across_ends=across_ends)
+    return m.choice.obtainable(slot, across_tombstones=across_tombstones)
 
 
 def find_near(m: Machines, slot: Slot, target: Record, deadline: float) -> Task[list[Record]]:
     """Return a name's available versions, after recalling those from the time of `target` from the trash."""
     query = _trash_query(slot, near=max(1, target.attrs.published_at))  # 0 would mean that no time is given.
     yield from _recall_from_trash(m, slot, query, deadline)
-    available = yield from find(m, slot, deadline, across_ends=True)
+    available = yield from find(m, slot, deadline, across_tombstones=True)
     return [record for record, _holders in available]
 
 
@@ -98,7 +98,7 @@ def list_history(m: Machines, request: HistoryRequest) -> Task[list[KeptVersion]
     slot = Slot(request.kind, request.origin or ANY_AUTHOR, request.name)
     yield from wait_for_catalog(m, slot, NEVER)
     if slot.name != ANY_NAME:
-        announced = yield from find(m, slot, NEVER, across_ends=True)
+        announced = yield from find(m, slot, NEVER, across_tombstones=True)
         ended = yield from ended_versions(m, slot, NEVER)
         return merge_listings(slot.kind, announced, ended)
     ended = yield from ended_versions(m, slot, NEVER)
@@ -171,7 +171,7 @@ def _find_numbered(
     m: Machines, slot: Slot, sequence: int, deadline: float
 ) -> Task[dict[ArtifactKey, Record]]:
     """Return each author's available version with this number."""
-    available = yield from find(m, slot, deadline, sequence, across_ends=True)
+    available = yield from find(m, slot, deadline, sequence, across_tombstones=True)
     return {record.key: record for record, _holders in available if record.sequence == sequence}
 
 

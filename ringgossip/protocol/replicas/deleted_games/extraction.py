@@ -117,7 +117,7 @@ class Extraction:
         newest = self._catalog.get(record.key)
         if newest is None:
             return False
-        if self._context.endings.end_reason(record):
+        if self._context.ended_versions.unlisted_reason(record):
             return False  # An extract would list its games again.
         if self._catalog.unlisted(record):
             return False  # Likewise if only this record has ended, as when its own lifetime has passed.
@@ -359,7 +359,7 @@ class Extraction:
         for record in self._versions.all_visible():
             if record.origin != self._context.name:
                 continue
-            ending = self._context.endings.source_end_reason(record)
+            ending = self._context.ended_versions.source_state(record)
             if ending:
                 has_expired = ending is Unlisted.EXPIRED
                 out += self._end_artifact(record, VersionAttributes(expired=has_expired), now)

@@ -65,7 +65,7 @@ class RedundantPredecessors:
     def __init__(self, context: Context, guard: Guard) -> None:
         self._inventory = context.inventory
         self._versions = context.versions
-        self._endings = context.endings
+        self._ended_versions = context.ended_versions
         self._guard = guard
         self._why_kept: dict[Record, WhyKept] = {}  # the result of each predecessor's last comparison
         self._why_not_compared: dict[Record, WhyKept] = {}  # those that a claim keeps in this round
@@ -177,7 +177,7 @@ class RedundantPredecessors:
         if visible is None or not self._inventory.holds(record):
             return
         claims = self._guard.claims(record, self._now)
-        cause = Cause.OUTLIVED if self._endings.is_expired_earlier_file(record) else Cause.REDUNDANT
+        cause = Cause.OUTLIVED if self._ended_versions.is_expired_earlier_file(record) else Cause.REDUNDANT
         blocking_claims = blocking(claims, cause)
         if blocking_claims:
             # A comparison reads whole files, so it waits until its result could be used.

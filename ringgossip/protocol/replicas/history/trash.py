@@ -82,7 +82,7 @@ class Trash:
         self._by_key: dict[ArtifactKey, dict[bytes, Record]] = {}  # by root: a content is kept once
         self._ungrouped: dict[Record, None] = {}  # new in the trash, and not yet joined with their saves
         # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
-        self._noted_end_times: dict[Record, int] = {}  # see `ended_at`
+        self._unlisted_times: dict[Record, int] = {}  # see `ended_at`
         self._barred: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
         self.size = 0
         self._size_at_reading = 0  # `size` when `_disk` was measured
@@ -148,11 +148,11 @@ class Trash:
         """
         if record in self._save_of:
             return self._save_of[record].ended_at
-        if record in self._noted_end_times:
-            return self._noted_end_times[record]
-        return self._estimated_end_time(record)
+        if record in self._unlisted_times:
+            return self._unlisted_times[record]
+        return self._estimated_unlisted_at(record)
 
-    def _estimated_end_time(self, record: Record) -> int:
+    def _estimated_unlisted_at(self, record: Record) -> int:
         """Return the end time of a version that ended before our restart, or before we received it."""
         newest = self._catalog.get(record.key) or record
         later = [
@@ -209,7 +209,7 @@ class Trash:
         if record in self._save_of:
             return []
         ended_at = max(_EARLIEST_STORABLE_TIME, self.ended_at(record))
-        self._noted_end_times.pop(record, None)
+        self._unlisted_times.pop(record, None)
         out = self._drop_duplicate(record)
         self._add(record, ended_at, now)
         return [*out, flag_rows.store_trashed(record.key, record.sequence, ended_at)]
@@ -227,7 +227,7 @@ class Trash:
 
     def forget(self, record: Record) -> Out:
         """Take a version out of the trash, but delete nothing: its file is gone, or in use again."""
-        self._noted_end_times.pop(record, None)
+        self._unlisted_times.pop(record, None)
         self._barred.pop(record, None)
         save = self._save_of.pop(record, None)
         if save is None:
@@ -269,7 +269,7 @@ class Trash:
         if not was_recalled:
             return [*out, Evict(duplicate)]
         # The duplicate is recalled, so it stays in the inventory until its lease ends.
-        put_newest(self._noted_end_times, duplicate, ended_at, MAX_FILES)
+        put_newest(self._unlisted_times, duplicate, ended_at, MAX_FILES)
         return out
 
     def on_record_superseded(self, newest: Record, before: Record | None) -> Out:
@@ -278,7 +278,7 @@ class Trash:
         Note when our copy ceased to be current, and delete the artifact's versions in the trash that may no
         longer be kept. A `withdraw` by the user deletes them; a deletion from a mirror does not.
         """
-        self._note_end_time(newest)
+        self._note_unlisted_at(newest)
         unlisted = self._catalog.unlisted(newest)
         has_same_history = before is not None and before.attrs.history_from == newest.attrs.history_from
         if not unlisted and has_same_history:
@@ -290,7 +290,7 @@ class Trash:
         ]
         return self.delete(disallowed, "its name was ended")
 
-    def _note_end_time(self, newest: Record) -> None:
+    def _note_unlisted_at(self, newest: Record) -> None:
         """Remember when `newest` overwrote or deleted our copy, if that copy may enter the trash later."""
         # This is `newest`, or the record with which another trainer has expired the name.
         change = self._catalog.record_governing_history(newest)
@@ -305,8 +305,8 @@ class Trash:
                 return  # Our copy still has the current content.
             if KINDS[newest.kind].live:
                 return  # A growing file, such as a log, is kept only when it is deleted.
-        if our_copy not in self._noted_end_times:
-            put_newest(self._noted_end_times, our_copy, change.attrs.published_at, MAX_FILES)
+        if our_copy not in self._unlisted_times:
+            put_newest(self._unlisted_times, our_copy, change.attrs.published_at, MAX_FILES)
 
     def on_disk_measured(self, disk: DiskUse | None, now: float) -> None:
         """Handle a new reading of the disk."""

@@ -87,7 +87,7 @@ class UndoCopies:
         self._versions = context.versions
         self._guard = guard
         self._keep = keep
-        self._endings = context.endings
+        self._ended_versions = context.ended_versions
         self._freed_since_reading = 0  # bytes removed since the last reading of the disk
         self._due = NEVER
 
@@ -98,7 +98,7 @@ class UndoCopies:
             if end is None or end.sequence != sequence:
                 continue  # The row is not about the name's newest record.
             if self._versions.visible(key) is not None:
-                self._endings.set_aside[key] = end
+                self._ended_versions.set_aside[key] = end
         if self.copies():
             self.schedule_check(self._context.started_at)
 
@@ -107,7 +107,7 @@ class UndoCopies:
         return [*self._versions.previous_versions(), *self._set_aside_copies()]
 
     def _set_aside_copies(self) -> Iterator[Record]:
-        for key in self._endings.set_aside:
+        for key in self._ended_versions.set_aside:
             record = self._versions.visible(key)
             if record is not None:
                 yield record
@@ -129,7 +129,7 @@ class UndoCopies:
             return [removal]  # Only our newest copy of a name is set aside.
         if not self._qualifies_as_undo_copy(record, end) and not self._versions.is_leased(record):
             return [removal]
-        self._endings.set_aside[record.key] = end
+        self._ended_versions.set_aside[record.key] = end
         # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
         # If it stayed in force, the checkpoints that this trainer deletes would pile up here.
         self._guard.end_pledge(record)
@@ -146,7 +146,7 @@ class UndoCopies:
         two trainers each save a part of every checkpoint. The other trainer may have the only replica of our
         part of `step-100`. If its machine were lost while saving `step-200`, neither would be complete.
         """
-        if not end.is_undoable_end:
+        if not end.is_undoable_tombstone:
             return False
         if is_bundle(record):
             # A bundle packs a model's sidecars, such as its checksum. It stays for as long as the model does.
@@ -165,9 +165,9 @@ class UndoCopies:
 
     def forget(self, key: ArtifactKey) -> Out:
         """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
-        if key not in self._endings.set_aside:
+        if key not in self._ended_versions.set_aside:
             return []
-        del self._endings.set_aside[key]
+        del self._ended_versions.set_aside[key]
         return [flag_rows.store_set_aside(key, _DELETE_ROW)]
 
     def schedule_check(self, now: float) -> None:
@@ -271,7 +271,7 @@ class UndoCopies:
         """
         by_author_and_series: dict[tuple[str, int], list[Record]] = {}
         for record in self._set_aside_copies():
-            end = self._endings.set_aside[record.key]
+            end = self._ended_versions.set_aside[record.key]
             if self._qualifies_as_undo_copy(record, end):
                 by_author_and_series.setdefault((record.origin, end.series), []).append(record)
         staying: set[Record] = set()
@@ -286,7 +286,7 @@ class UndoCopies:
         command: the result is the files of step 200. An empty marker, such as `DONE`, decides only if there
         is nothing else.
         """
-        ended_at = {record: self._endings.set_aside[record.key].attrs.published_at for record in ended}
+        ended_at = {record: self._ended_versions.set_aside[record.key].attrs.published_at for record in ended}
         last_ended_at = max(ended_at[record] for record in _prefer_non_markers(ended))
         ended_last = [record for record in ended if ended_at[record] >= last_ended_at - ENDED_TOGETHER]
         newest = max(_prefer_non_markers(ended_last), key=position)
@@ -315,8 +315,8 @@ class UndoCopies:
         clock, no copy is too old.
         """
         wall = time_for_ageing(self._context.clock, now)
-        if record.key in self._endings.set_aside:
-            successor = self._endings.set_aside[record.key]
+        if record.key in self._ended_versions.set_aside:
+            successor = self._ended_versions.set_aside[record.key]
         else:
             successor = self._versions.visible(record.key) or record
         # If another trainer has expired the name, its record has the time of the change.

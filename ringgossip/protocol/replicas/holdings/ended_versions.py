@@ -35,7 +35,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 
-# The one result of `EndedVersions.end_reason` that is not a value of `Unlisted`.
+# The one result of `EndedVersions.unlisted_reason` that is not a value of `Unlisted`.
 SUPERSEDED: Final = "superseded"
 
 
@@ -57,7 +57,7 @@ class EndedVersions:
         """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
         return key in self.set_aside
 
-    def end_reason(self, record: Record) -> str:
+    def unlisted_reason(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not.
 
         This decides which copies `gc` considers, and which ones a node that shuts down may leave behind.
@@ -85,7 +85,7 @@ class EndedVersions:
             return Unlisted.WITHDRAWN
         return ""
 
-    def end_of_version(self, record: Record) -> Unlisted:
+    def version_state(self, record: Record) -> Unlisted:
         """Return how a version of games has ended, with its name or alone. We need not hold it."""
         newest = self._catalog.get(record.key) or record
         if unlisted := self._catalog.unlisted(newest):
@@ -106,7 +106,7 @@ class EndedVersions:
         newest = self._catalog.get(record.key)
         if newest is not None and newest.withdrawn:
             return True
-        return self.end_reason(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
+        return self.unlisted_reason(record) not in (Unlisted.NO, Unlisted.RETIRED, SUPERSEDED)
 
     def is_surely_expired(self, record: Record) -> bool:
         """Return whether a copy has expired, and no newer version was published while this peer was down.
@@ -115,11 +115,13 @@ class EndedVersions:
         the author has published since. So the answer is False until we have compared catalogs with a member.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or self.end_reason(record) is not Unlisted.EXPIRED:
+        if newest is None or self.unlisted_reason(record) is not Unlisted.EXPIRED:
             return False
         # If we are the author and ended the name ourselves, we cannot have missed a newer version.
-        is_own_end = newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
-        return is_own_end or self._caught_up()
+        is_own_tombstone = (
+            newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
+        )
+        return is_own_tombstone or self._caught_up()
 
     def is_expired_earlier_file(self, record: Record) -> bool:
         """Return whether an earlier file of this name is older than the artifact's lifetime.
@@ -161,16 +163,17 @@ class EndedVersions:
     def is_offloaded_under_ended_name(self, record: Record) -> bool:
         """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
 
-        `end_reason` reports such a version as ended, with its name. But the cluster may have the only copies
-        of it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies only to
-        a version that is pinned, or has neither a lifetime nor a series of its own (`outlasts_expiry`).
+        `unlisted_reason` reports such a version as ended, with its name. But the cluster may have the only
+        copies of it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies
+        only to a version that is pinned, or has neither a lifetime nor a series of its own
+        (`outlasts_expiry`).
         """
         newest = self._catalog.get(record.key)
         if newest is None or not outlasts_expiry(record, newest):
             return False
         return self._catalog.is_renamed(newest) or self._catalog.unlisted(newest) is Unlisted.EXPIRED
 
-    def source_end_reason(self, extract: Record) -> Unlisted:
+    def source_state(self, extract: Record) -> Unlisted:
         """Return how the version from which an extract was made has ended.
 
         An *extract* is a small database with only the rows of a predecessor that the next version lacks.

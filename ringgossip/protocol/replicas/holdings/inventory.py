@@ -27,7 +27,7 @@ from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
-from ringgossip.protocol.catalog.reverted_models import ends_of_runs
+from ringgossip.protocol.catalog.reverted_models import last_versions_of_runs
 from ringgossip.protocol.core import NEVER, Cause, Finalise
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking
 
@@ -416,7 +416,7 @@ class Versions:
         before_going_back = [held for held in candidates if held.sequence <= visible.attrs.went_back_from]
         previous = candidates[:1] + before_going_back[:1]
         if with_runs:
-            previous += ends_of_runs([visible, *candidates])
+            previous += last_versions_of_runs([visible, *candidates])
         # `versions: N` usually keeps these already. It may not if the author's machine was replaced, and has
         # published the same content again.
         return [record for record in dict.fromkeys(previous) if record not in self._last_versions(key)]

@@ -76,13 +76,13 @@ class OlderVersionLookup:
     # --- what is available ------------------------------------------------------------------------
 
     def available_versions(
-        self, key: ArtifactKey, *, across_ends: bool = False
+        self, key: ArtifactKey, *, across_tombstones: bool = False
     ) -> list[tuple[Record, list[PeerId]]]:
         """Return the known versions that can be downloaded, newest first, each with its living holders.
 
         The holders may include this peer and `BUCKET`. Versions from before the name was last withdrawn or
-        expired are included only with `across_ends`: a user may request them, but they must never be chosen
-        automatically in place of a newer version.
+        expired are included only with `across_tombstones`: a user may request them, but they must never be
+        chosen automatically in place of a newer version.
         """
         newest = self._catalog.get(key)
         last_ended_sequence = 0 if newest is None else self._older_records.last_ended_sequence(newest)
@@ -99,7 +99,7 @@ class OlderVersionLookup:
                 holders.append(self._membership.me)
             if self._bucket.serves(record) and not has_ended:
                 holders.append(BUCKET)
-            if holders and (across_ends or not has_ended):
+            if holders and (across_tombstones or not has_ended):
                 versions.append((record, holders))
         return versions
 

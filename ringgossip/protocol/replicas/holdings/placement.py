@@ -222,7 +222,7 @@ class Placement:
         if record.kind != "games":
             return []
         peers = []
-        for extract in self._catalog.rivals(record.kind, extract_name(record)):
+        for extract in self._catalog.by_precedence(record.kind, extract_name(record)):
             if not self._catalog.unlisted(extract) and self._replica_map.has_copy(extract.signer, extract):
                 peers.append(extract.signer)
         return peers

@@ -166,8 +166,8 @@ class SharedStorage:
         if not self._may_show(record):
             return False
         verdict = self._wants.our_verdict(record)
-        is_left_to_mate = isinstance(verdict, Refusal) and verdict.code == "storage_group"
-        return is_left_to_mate or record.key in self._requested
+        is_left_to_same_disk = isinstance(verdict, Refusal) and verdict.code == "storage_group"
+        return is_left_to_same_disk or record.key in self._requested
 
     # --- what is readable ------------------------------------------------------------------
 

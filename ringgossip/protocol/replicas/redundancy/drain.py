@@ -45,7 +45,7 @@ from ringgossip.protocol.replicas.redundancy.drain_state import (
     DrainItem,
     DrainRun,
     OfferState,
-    most_endangered_first,
+    by_risk,
 )
 from ringgossip.protocol.replicas.redundancy.repair import Repair
 from ringgossip.protocol.replicas.removal.guard import Guard
@@ -298,7 +298,7 @@ class Drain:
     def _report(self, run: DrainRun, now: float) -> DrainReport:
         """Return the result so far: what was copied, what lacks copies, and what is exempt but only here."""
         reportable = (item for item in run.lacking_copies if not self._coverage.is_earlier_reference(item))
-        short = most_endangered_first(run, reportable)
+        short = by_risk(run, reportable)
         short.sort(key=lambda item: item.confirmed_copies)
         below = tuple(self._describe(item, now) for item in short)
         not_covered = tuple(

@@ -144,7 +144,7 @@ class DrainCounting:
 
     def _possible_domains(self, item: DrainItem, holders: Iterable[PeerId]) -> set[Hashable]:
         """Return the failure domains that have a version or could get it."""
-        if self._context.endings.end_reason(item.record):
+        if self._context.ended_versions.unlisted_reason(item.record):
             return set()  # Only our pin keeps it, and no node would take it.
         members = (*self._placement.staying_members(holders), *self._offers.receivers(item))
         domains: set[Hashable] = {member.failure_domain for member in members}

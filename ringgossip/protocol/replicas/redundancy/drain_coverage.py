@@ -148,7 +148,9 @@ class DrainCoverage:
         newest = self._context.catalog.get(record.key)
         if newest is None:
             return True
-        if self._context.endings.end_reason(record) or self._context.endings.is_expired_earlier_file(record):
+        if self._context.ended_versions.unlisted_reason(
+            record
+        ) or self._context.ended_versions.is_expired_earlier_file(record):
             return self.is_own(record) or not self._context.flags.is_pinned(record.key)
         has_sequence_conflict = record != newest and record.sequence == newest.sequence
         if has_sequence_conflict and not is_replicated_when_old(record):

@@ -15,7 +15,7 @@ from ringgossip.protocol.replicas.redundancy.drain_state import (
     DrainItem,
     DrainRun,
     OfferState,
-    most_endangered_first,
+    by_risk,
 )
 from ringgossip.protocol.replicas.redundancy.older_version_repair import is_replicated_when_old
 from ringgossip.wire.messages import EarlierOffer
@@ -39,7 +39,7 @@ class DrainOffers:
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
         if _occupied_slots(run) < _WINDOW_ITEMS // 2:
             _refill_window(run)
-        window = most_endangered_first(run, run.window)
+        window = by_risk(run, run.window)
         timeout = self._settings.drain_patience
         out: Out = []
         out += self._context.serving.give_first([item.record.root for item in window], now)
@@ -146,7 +146,7 @@ def _refill_window(run: DrainRun) -> None:
     run.sole_copy_waits = False
     window_bytes = sum(item.record.size for item in run.window)
     waiting = (item for item in run.to_offer if item not in run.window)
-    for item in most_endangered_first(run, waiting):
+    for item in by_risk(run, waiting):
         is_sole_copy = item.expected_copies == 0
         if len(run.window) >= _WINDOW_ITEMS or window_bytes >= _WINDOW_BYTES:
             run.sole_copy_waits = is_sole_copy

@@ -151,7 +151,7 @@ def purpose_of(run: DrainRun, *, is_own: bool) -> Purpose:
     return Purpose.DRAIN_HELD
 
 
-def most_endangered_first(run: DrainRun, items: Iterable[DrainItem]) -> list[DrainItem]:
+def by_risk(run: DrainRun, items: Iterable[DrainItem]) -> list[DrainItem]:
     """Sort items by fewest expected copies, highest quality, then age. A brief drain puts our own first."""
     ordered = sorted(
         items, key=lambda item: risk_sort_key(item.expected_copies, quality_of(item.record), -item.since)

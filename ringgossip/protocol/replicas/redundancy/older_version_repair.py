@@ -149,7 +149,7 @@ class OlderVersionRepair:
         self._rules = context.rules
         self._wants = context.wants
         self._versions = context.versions
-        self._endings = context.endings  # knows whether a version has expired or was withdrawn
+        self._ended_versions = context.ended_versions  # knows whether a version has expired or was withdrawn
         self._replica_map = context.replica_map
         self._placement = context.placement
         self._copy_counts = context.copy_counts
@@ -537,7 +537,7 @@ class OlderVersionRepair:
             return "present"
         if record.sequence <= self._older_records.last_ended_sequence(newest):
             return "expired"  # The name was unlisted since.
-        if self._endings.is_expired_earlier_file(record):
+        if self._ended_versions.is_expired_earlier_file(record):
             return "expired"  # This earlier file has passed its lifetime.
         if is_needed:
             return refusal

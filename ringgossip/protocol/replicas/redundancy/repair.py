@@ -335,7 +335,7 @@ class Repair:
         """Offer this cycle's under-replicated versions, the most endangered first, each once per interval."""
         out: Out = []
         offered = 0
-        for item in _most_endangered_first(self._items_of_cycle(), now):
+        for item in _by_risk(self._items_of_cycle(), now):
             plan = self._rules.plan(item.record.kind)
             is_kind_repaired = plan.interval != NEVER
             if offered >= _MAX_OFFERS_PER_CYCLE or not is_kind_repaired:
@@ -580,7 +580,7 @@ class Repair:
 
     def under_replicated(self, now: float) -> list[UnderReplicated]:
         """Return the under-replicated versions, the most endangered first."""
-        return self._describe(_most_endangered_first(self._items.values(), now), now)
+        return self._describe(_by_risk(self._items.values(), now), now)
 
     def shortage(self, now: float) -> Shortage:
         """Return a summary of the under-replicated versions.
@@ -591,14 +591,14 @@ class Repair:
         def worst_and_earliest_start() -> tuple[list[_Item], float]:
             items = self._items.values()
             earliest_start = min((item.since for item in items), default=now)
-            return _most_endangered_first(items, now, MAX_WORST), earliest_start
+            return _by_risk(items, now, MAX_WORST), earliest_start
 
         cached_worst, since = self._worst_cache.get(worst_and_earliest_start, count=len(self._items), now=now)
         # Refresh the cached list: add versions that have no copy at all, and leave out those since repaired.
         without_copy = islice(self._items_without_copy(), MAX_WORST)
         candidates = dict.fromkeys([*cached_worst, *without_copy])
         still_tracked = (item for item in candidates if self._items.get(item.record.key) is item)
-        worst = _most_endangered_first(still_tracked, now, MAX_WORST)
+        worst = _by_risk(still_tracked, now, MAX_WORST)
         return Shortage(artifacts=len(self._items), oldest=now - since, worst=self._describe(worst, now))
 
     def _describe(self, items: Iterable[_Item], now: float) -> list[UnderReplicated]:
@@ -627,7 +627,7 @@ class Repair:
         return self._scan_at
 
 
-def _most_endangered_first(items: Iterable[_Item], now: float, limit: int | None = None) -> list[_Item]:
+def _by_risk(items: Iterable[_Item], now: float, limit: int | None = None) -> list[_Item]:
     """Sort items, the most endangered first: by fewest copies, highest quality, then longest shortage."""
 
     def danger(item: _Item) -> tuple[int, float, float]:

@@ -72,7 +72,7 @@ class Causes:
         self._rules = context.rules
         self._inventory = context.inventory
         self._versions = context.versions
-        self._endings = context.endings
+        self._ended_versions = context.ended_versions
         self._placement = context.placement
         self._demand = context.demand
         self._choice = choice
@@ -101,9 +101,9 @@ class Causes:
             case Cause.SUPERSEDED:
                 return None
             case Cause.EXPIRED:
-                return _require(self._endings.is_surely_expired(record), otherwise=Unmet.LISTED)
+                return _require(self._ended_versions.is_surely_expired(record), otherwise=Unmet.LISTED)
             case Cause.OUTLIVED:
-                is_past_lifetime = self._endings.is_expired_earlier_file(record)
+                is_past_lifetime = self._ended_versions.is_expired_earlier_file(record)
                 return _require(is_past_lifetime, otherwise=Unmet.LISTED)
             case Cause.GC | Cause.FORCED_GC:
                 return self._unmet_for_gc(removal)
@@ -120,13 +120,13 @@ class Causes:
             case Cause.UNDO_OVER:
                 if Claim.UNDO in claims:
                     return None
-                return _require(self._endings.is_surely_expired(record), otherwise=Unmet.LISTED)
+                return _require(self._ended_versions.is_surely_expired(record), otherwise=Unmet.LISTED)
 
     # --- ended versions, and deleted files ----------------------------------------------------------
 
     def _unmet_for_gc(self, removal: RemoveCopy) -> Unmet | None:
         """Return why `gc`, with or without `--force`, may not remove a copy; None if it may."""
-        ending = self._endings.end_reason(removal.record)
+        ending = self._ended_versions.unlisted_reason(removal.record)
         if not ending:
             return Unmet.LISTED
         if removal.cause is Cause.FORCED_GC or ending == SUPERSEDED:
@@ -175,9 +175,9 @@ class Causes:
         """
         if not self._inventory.holds(held):
             return False
-        if held.key == predecessor.key and self._endings.end_reason(predecessor):
+        if held.key == predecessor.key and self._ended_versions.unlisted_reason(predecessor):
             return True
-        return not self._endings.end_reason(held)
+        return not self._ended_versions.unlisted_reason(held)
 
     # --- copies that we hold only for others --------------------------------------------------------
 
@@ -218,7 +218,7 @@ class Causes:
         """Return whether a version is retired, and its author had neither pinned nor offloaded it."""
         newest = self._catalog.get(record.key) or record
         is_protected = record.attrs.offloaded or newest.attrs.has_offloaded_games or newest.attrs.pinned
-        return self._endings.end_reason(record) is Unlisted.RETIRED and not is_protected
+        return self._ended_versions.unlisted_reason(record) is Unlisted.RETIRED and not is_protected
 
     def _unmet_for_outranked(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep a version that other authors have outranked; None if we need not.
@@ -280,7 +280,7 @@ class Causes:
         `LAST_OUTSIDE`, `ONLY_EPHEMERAL`.
         """
         record = removal.record
-        is_withdrawn_or_expired = self._endings.is_withdrawn_or_expired(record)
+        is_withdrawn_or_expired = self._ended_versions.is_withdrawn_or_expired(record)
         if is_withdrawn_or_expired and not record.attrs.offloaded:
             return None
         unmet = self._unmet_for_pledges(purpose, removal)

@@ -38,7 +38,7 @@ class ClaimFinder:
         self._flags = context.flags
         self._inventory = context.inventory
         self._versions = context.versions
-        self._endings = context.endings
+        self._ended_versions = context.ended_versions
         self._demand = context.demand
         self._last_checkpoints = last_checkpoints
         self._authorship = authorship
@@ -70,7 +70,7 @@ class ClaimFinder:
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
             (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
             (Claim.EARLIER_ARRIVING, self._versions.awaits_earlier(record)),
-            (Claim.SET_ASIDE, is_visible and self._endings.is_set_aside(record.key)),
+            (Claim.SET_ASIDE, is_visible and self._ended_versions.is_set_aside(record.key)),
             (Claim.SET_ASIDE, not is_visible and self._is_requested_after_deletion(record)),
         ):
             if applies:
@@ -93,7 +93,10 @@ class ClaimFinder:
         `revoke --keep-games-except` (`cli/kept_games.py`) publishes node A's `games.db` as our `A/games.db`,
         or with its sequence as `A/7/games.db`. A's version stays here while ours is listed.
         """
-        if not KINDS[record.kind].has_games or self._endings.end_reason(record) is not Unlisted.RETIRED:
+        if (
+            not KINDS[record.kind].has_games
+            or self._ended_versions.unlisted_reason(record) is not Unlisted.RETIRED
+        ):
             return False
         names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
         for name in names:
@@ -108,22 +111,22 @@ class ClaimFinder:
         Node B made an extract of the rows that were deleted from A's database, and was then retired. While
         A's database is listed, those rows are still wanted.
         """
-        if not is_extract(record.key) or self._endings.end_reason(record) is not Unlisted.RETIRED:
+        if not is_extract(record.key) or self._ended_versions.unlisted_reason(record) is not Unlisted.RETIRED:
             return False
-        is_withdrawn = self._endings.is_withdrawn_or_expired(record)
+        is_withdrawn = self._ended_versions.is_withdrawn_or_expired(record)
         if is_withdrawn:
             return False
-        has_database_ended = bool(self._endings.source_end_reason(record))
+        has_database_ended = bool(self._ended_versions.source_state(record))
         return not has_database_ended
 
     def _is_offloaded(self, record: Record) -> bool:
         """Return whether a version was offloaded and has not ended itself, even if its name has expired."""
         if not record.attrs.offloaded:
             return False
-        if not self._endings.end_reason(record):
+        if not self._ended_versions.unlisted_reason(record):
             return True
         # Its name has ended. That spares it if only a later file of that name has expired or was renamed.
-        return self._endings.is_offloaded_under_ended_name(record)
+        return self._ended_versions.is_offloaded_under_ended_name(record)
 
     def _is_history_of_renamed(self, record: Record) -> bool:
         """Return whether `versions: N` keeps this version under a name whose file was renamed."""

@@ -100,7 +100,7 @@ class GrowingFiles:
             self._postponed[record.key] = record
 
     def is_postponed(self, record: Record) -> bool:
-        """Return whether a version continues a file that waits for room. A file begun again does not."""
+        """Return whether a version continues a file that waits for room. A file recreated does not."""
         evicted = self._postponed.get(record.key)
         if evicted is None or self._versions.visible(record.key) is not None:
             return False
@@ -117,7 +117,7 @@ class GrowingFiles:
         for key in list(self._postponed):
             newest = self._catalog.get(key)
             if newest is None or self._catalog.unlisted(newest) or not self.is_postponed(newest):
-                del self._postponed[key]  # The file has ended, is here again, or was begun again.
+                del self._postponed[key]  # The file has ended, is here again, or was recreated.
                 continue
             if self._rules.settings.keep and self._rules.is_crowded(reserved + newest.size):
                 continue  # It still has to wait for room.

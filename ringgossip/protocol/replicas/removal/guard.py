@@ -69,7 +69,7 @@ class Guard:
         self._catalog = context.catalog
         self._inventory = context.inventory
         self._versions = context.versions
-        self._endings = context.endings
+        self._ended_versions = context.ended_versions
         self._placement = context.placement
         self._claim_finder = ClaimFinder(
             context, last_checkpoints=last_checkpoints, authorship=authorship, needs_successor=needs_successor
@@ -196,7 +196,7 @@ class Guard:
             newest = self._catalog.get(held.key)
             if newest is None or self._catalog.unlisted(newest):
                 continue
-            is_past_lifetime = self._endings.is_expired_earlier_file(held)
+            is_past_lifetime = self._ended_versions.is_expired_earlier_file(held)
             if not is_past_lifetime:
                 pairs.append((held, newest))
         return pairs

@@ -19,7 +19,7 @@ class Holder(Node):
             self.m.predecessors,
         )
         self.now, self.expired_up_to = self.predecessors._due, 0
-        self.m.endings.is_expired_earlier_file = lambda record: record.sequence <= self.expired_up_to
+        self.m.ended_versions.is_expired_earlier_file = lambda record: record.sequence <= self.expired_up_to
         self.games: dict[Record, set[int]] = {}
 
     def add(self, *, games: list[int], **attrs: int) -> Record:

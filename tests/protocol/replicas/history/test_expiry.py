@@ -70,14 +70,14 @@ def checkpoints(world, steps):
 
 def test_older_version_of_the_same_epoch_lives_as_long_as_the_newest():
     world = aging()
-    query, endings = core(world, 1).query, core(world, 1).machines.endings
+    query, ended_versions = core(world, 1).query, core(world, 1).machines.ended_versions
     first = query.record(KEY)
     for _ in range(2):
-        assert not endings.is_expired_earlier_file(first)
+        assert not ended_versions.is_expired_earlier_file(first)
         world.run(170.0)
         world.publish(0, "games", "g.db", size=query.record(KEY).size + KB)
         world.run(5.0)
-    assert not endings.is_expired_earlier_file(first)
+    assert not ended_versions.is_expired_earlier_file(first)
 
 
 def test_manual_example_is_a_valid_configuration(tmp_path):

@@ -40,7 +40,7 @@ def earlier_file(*specs, offline=()):
     world.run(90.0)
     first = publish_with(world, 0, "games", "g.db", games=100)
     world.run(SETTLED)
-    publish_with(world, 0, "games", "g.db", games=200, begun_again=True)
+    publish_with(world, 0, "games", "g.db", games=200, recreated=True)
     world.run(SETTLED)
     return world, first
 

@@ -156,11 +156,11 @@ def test_predecessor_ends_only_by_a_withdrawal_up_to_it(node):
     first = node.hold(kind="games")
     second = node.hold(kind="games", keep=True)
     node.hold(kind="games", keep=True, since=1)
-    assert [node.m.endings.end_reason(record) for record in (first, second)] == ["withdrawn", ""]
+    assert [node.m.ended_versions.unlisted_reason(record) for record in (first, second)] == ["withdrawn", ""]
 
 
 def test_copy_without_a_record_has_not_ended(node):
-    assert not node.m.endings.end_reason(node.sign())
+    assert not node.m.ended_versions.unlisted_reason(node.sign())
 
 
 def test_predecessor_stays_if_a_version_with_its_games_is_gone(node):
@@ -194,11 +194,11 @@ def test_predecessor_of_the_current_epoch_is_not_removed_as_outlived(node):
 def test_only_an_earlier_epoch_is_outlived_and_only_after_a_comparison_of_catalogs(node):
     old = node.hold(kind="games", **PAST)
     node.know(kind="games", **FUTURE)
-    assert not node.m.endings.is_expired_earlier_file(old)
+    assert not node.m.ended_versions.is_expired_earlier_file(old)
     node.know(kind="games", metadata={EPOCH: 3}, **FUTURE)
-    assert node.m.endings.is_expired_earlier_file(old)
+    assert node.m.ended_versions.is_expired_earlier_file(old)
     node.m.anti_entropy.exchanges = 0
-    assert not node.m.endings.is_expired_earlier_file(old)
+    assert not node.m.ended_versions.is_expired_earlier_file(old)
 
 
 # --- pledges --------------------------------------------------------------------------------------
