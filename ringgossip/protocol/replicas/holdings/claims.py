@@ -5,8 +5,8 @@ is a *cause*: a reason to remove it. A removal goes ahead only if `OVERRIDES` le
 claim on the copy. No row lets `Cause.EXPIRED` override `Claim.PINNED`, so this model stays. Likewise, a new
 claim blocks every removal until a row names it, and a new cause removes nothing that is claimed.
 
-`removal/guard.py` finds the claims on a copy. It also checks that the cause is true: that the artifact has
-expired, or that enough other nodes have *pledged* their copies: promised to keep them for ten minutes.
+`removal/claim_finder.py` finds the claims on a copy. `removal/causes.py` checks that the cause is true: that
+the artifact has expired, or that enough other nodes have pledged their copies.
 
 An artifact is *listed* until it *ends*: it expires, is withdrawn, or its author is retired. *Games* are the
 rows of a database, or the lines of a JSON Lines file.
