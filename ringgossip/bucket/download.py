@@ -195,8 +195,10 @@ class Download:
         if self._content is not None:
             yield from ((index, self._content.read_chunk(manifest.root, index)) for index in inside)
         else:
-            runs = _runs(inside, max(1, PART_BYTES // step))
-            spans = [(first * step, min(manifest.size, end * step) - first * step) for first, end in runs]
+            chunk_spans = _chunk_spans(inside, max(1, PART_BYTES // step))
+            spans = [
+                (first * step, min(manifest.size, end * step) - first * step) for first, end in chunk_spans
+            ]
             ranges = (one for span in spans for one in self._file_ranges(base, *span))
             pieces = prefetched(self._get, ranges, _PARTS_AT_ONCE)
             for start, length in spans:
@@ -302,15 +304,15 @@ def _ranges(link: Link, key: str, start: int, length: int) -> Iterator[_Range]:
         yield _Range(link, key, at, min(PART_BYTES, start + length - at))
 
 
-def _runs(indices: list[int], longest: int) -> list[tuple[int, int]]:
-    """Group ascending indices into (first, end) runs of at most `longest`."""
-    runs: list[tuple[int, int]] = []
+def _chunk_spans(indices: list[int], longest: int) -> list[tuple[int, int]]:
+    """Group ascending indices into (first, end) spans of at most `longest`."""
+    chunk_spans: list[tuple[int, int]] = []
     for index in indices:
-        if runs and runs[-1][1] == index and index - runs[-1][0] < longest:
-            runs[-1] = runs[-1][0], index + 1
+        if chunk_spans and chunk_spans[-1][1] == index and index - chunk_spans[-1][0] < longest:
+            chunk_spans[-1] = chunk_spans[-1][0], index + 1
         else:
-            runs.append((index, index + 1))
-    return runs
+            chunk_spans.append((index, index + 1))
+    return chunk_spans
 
 
 def _verified(link: Link, hashes: bytes) -> Manifest:

@@ -1,6 +1,6 @@
 """Page patches of databases, and the local digests from which the changed pages are found.
 
-A patch is a gzip stream of: `RGPATCH1`, the new size of the file (8 bytes), and then for each run of changed
+A patch is a gzip stream of: `RGPATCH1`, the new size of the file (8 bytes), and then for each span of changed
 pages its offset (8 bytes), its length (4 bytes) and its bytes. Integers are big endian. `restore.py` reads
 the same format.
 
@@ -27,8 +27,8 @@ from ringgossip.errors import PeerMisbehaved
 
 PAGE_BYTES: Final = 4096
 MAGIC: Final = b"RGPATCH1"
-_RUN: Final = struct.Struct(">QI")
-_MAX_RUN: Final = 16 * 2**20  # the largest chunk
+_SPAN: Final = struct.Struct(">QI")
+_MAX_SPAN: Final = 16 * 2**20  # the largest chunk
 _DIGEST: Final = 8
 _UNUSED: Final = 7 * 86400.0
 
@@ -46,7 +46,7 @@ class PatchWriter:
         for page, at in enumerate(range(0, len(digests), _DIGEST)):
             if digests[at : at + _DIGEST] != before[at : at + _DIGEST]:
                 data = chunk[page * PAGE_BYTES : (page + 1) * PAGE_BYTES]
-                self._stream.write(_RUN.pack(offset + page * PAGE_BYTES, len(data)) + data)
+                self._stream.write(_SPAN.pack(offset + page * PAGE_BYTES, len(data)) + data)
 
     def close(self) -> None:
         self._stream.close()
@@ -55,16 +55,16 @@ class PatchWriter:
 def read_patch(file: Any, size: int) -> Iterator[tuple[int, bytes]]:
     """Yield (offset, bytes) from a patch to a file of `size` bytes. Raises `PeerMisbehaved`.
 
-    Runs must be whole pages in ascending order, so a patch never expands to more than `size` bytes.
+    Spans must be whole pages in ascending order, so a patch never expands to more than `size` bytes.
     """
     try:
         with gzip.GzipFile(fileobj=file, mode="rb") as stream:
             if stream.read(len(MAGIC) + 8) != MAGIC + size.to_bytes(8, "big"):
                 raise PeerMisbehaved("it is not a patch for this version")
             end = 0
-            while header := stream.read(_RUN.size):
-                offset, length = _RUN.unpack(header)
-                if not (end <= offset < offset + length <= size and length <= _MAX_RUN):
+            while header := stream.read(_SPAN.size):
+                offset, length = _SPAN.unpack(header)
+                if not (end <= offset < offset + length <= size and length <= _MAX_SPAN):
                     raise PeerMisbehaved("its pages are out of order or outside the file")
                 end = offset + length
                 if offset % PAGE_BYTES or (end % PAGE_BYTES and end != size):

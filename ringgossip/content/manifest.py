@@ -179,8 +179,8 @@ def changed_chunks(hashes: bytes, base: bytes) -> list[int]:
 def _find_changes(ours: bytes, theirs: bytes, first: int, last: int, byte: int, found: list[int]) -> None:
     """Append to `found` the indexes in [`first`, `last`) whose hashes differ.
 
-    Comparing one byte of each hash finds 255 of 256 differences in one pass. The runs between them are
-    compared in full, and a run that differs is searched again by the next byte.
+    Comparing one byte of each hash finds 255 of 256 differences in one pass. The spans between them are
+    compared in full, and a span that differs is searched again by the next byte.
     """
     column, view = slice(first * HASH_BYTES + byte, last * HASH_BYTES, HASH_BYTES), memoryview(theirs)
     differing = (int.from_bytes(ours[column], "big") ^ int.from_bytes(theirs[column], "big")).to_bytes(

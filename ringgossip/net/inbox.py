@@ -13,7 +13,7 @@ from typing import Protocol
 import trio
 
 from ringgossip.content import planes
-from ringgossip.content.chunk_ranges import RunDamaged
+from ringgossip.content.chunk_spans import SpanDamaged
 from ringgossip.content.chunks import looks_compressed
 from ringgossip.identity import PeerId
 from ringgossip.net.buffers import BufferPool
@@ -34,7 +34,8 @@ class ChunkWriter(Protocol):
         Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
         it is wrong, and None if its delta base can no longer be read.
 
-        Longer data is a run. Raises `RunDamaged` if chunks of it are wrong, and `StoreError` on a disk error.
+        Longer data is a span. Raises `SpanDamaged` if chunks of it are wrong, and `StoreError` on a disk
+        error.
         """
 
 
@@ -53,12 +54,12 @@ class BodyResult:
 
     good: bool | None
     problem: str | None = None
-    wrong: tuple[int, ...] = ()  # The wrong chunks of a run, whose others were written.
+    wrong: tuple[int, ...] = ()  # The wrong chunks of a span, whose others were written.
 
     @staticmethod
     def of(error: Exception) -> "BodyResult":
         """Return the verdict on a body whose writer raised `error`."""
-        if isinstance(error, RunDamaged):
+        if isinstance(error, SpanDamaged):
             return BodyResult(False, wrong=error.wrong)
         return BodyResult(False, describe_failure(error))
 

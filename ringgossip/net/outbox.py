@@ -39,7 +39,7 @@ class ChunkReader(OlderChunks, Protocol):
     def read_base(self, root: bytes, index: int, hash_: bytes) -> memoryview | None:
         """Return the delta base of a fresh chunk without hashing; None if that is not safe."""
 
-    def read_run(self, root: bytes, first: int, into: memoryview) -> None:
+    def read_span(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with adjacent chunks; raises `StoreError`."""
 
 
@@ -136,7 +136,7 @@ class Outbox:
         if not chunk.compress and self._reader.read_fresh(chunk.root, chunk.index, into):
             return into
         if chunk.count > 1:
-            self._reader.read_run(chunk.root, chunk.index, into)
+            self._reader.read_span(chunk.root, chunk.index, into)
             return into
         compressed = self._compressed.get(chunk) if chunk.compress else None
         if compressed is None and chunk.compress and (fresh := self._fresh_delta(chunk, into)) is not None:

@@ -167,7 +167,7 @@ class SendChunk:
     With `accepts_planes`, byte planes that are already encoded may be sent instead. With `try_planes`, the
     link is also slow enough to encode them.
 
-    With a `count` above 1 the body is a run (`content/chunk_ranges.py`) of `length` bytes, and never
+    With a `count` above 1 the body is a span (`content/chunk_spans.py`) of `length` bytes, and never
     compressed.
     """
 
@@ -190,7 +190,7 @@ class SendChunk:
 class AcceptBody:
     """Receive the announced body, verify it against `hash`, and write it into the partial file.
 
-    For a run, `hash` joins the hashes of its chunks. Unless all were stored, report each of `split`.
+    For a span, `hash` joins the hashes of its chunks. Unless all were stored, report each of `split`.
     """
 
     peer: PeerId
@@ -199,14 +199,14 @@ class AcceptBody:
     index: int
     length: int
     hash: bytes
-    run: tuple[int, ...] = ()  # the length of each chunk, if there are several
+    span: tuple[int, ...] = ()  # the length of each chunk, if there are several
 
     def split(self) -> "list[AcceptBody]":
         """Return one body for each chunk."""
         hashes = (self.hash[at : at + HASH_BYTES] for at in range(0, len(self.hash), HASH_BYTES))
         return [
             AcceptBody(self.peer, self.request, self.root, index, length, next(hashes))
-            for index, length in enumerate(self.run, self.index)
+            for index, length in enumerate(self.span, self.index)
         ] or [self]
 
 

@@ -483,9 +483,9 @@ class Store:
         """Return the delta base of a fresh chunk without hashing, for a peer; None if that is not safe."""
         return read_base(self._holdings, root, index, hash_)
 
-    def read_run(self, root: bytes, first: int, into: memoryview) -> None:
+    def read_span(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with verified adjacent chunks; raises like `read_chunk`."""
-        if self._holdings.reader.read_run(root, first, into):
+        if self._holdings.reader.read_span(root, first, into):
             return
         index, filled = first, 0
         while filled < len(into):
@@ -575,7 +575,7 @@ class Store:
         Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
         the sender sent wrong data, and None if the delta base can no longer be read.
 
-        Longer data is a run, and raises `RunDamaged` if some of its chunks are wrong.
+        Longer data is a span, and raises `SpanDamaged` if some of its chunks are wrong.
 
         Raises `ChunkMissing` if the download has ended, and `StoreError` on a disk error.
         """

@@ -761,7 +761,7 @@ class GetChunks(Message):
     it is one exactly if it is shorter than its chunk. The frame may be a delta against the requester's older
     chunk at the same index: `bases` has the hash of each such chunk (zeros for none). If the requester has
     the ability `planes`, a shorter body may also be in the encoding of `content/planes.py`. A longer body
-    holds several chunks (`content/chunk_ranges.py`).
+    holds several chunks (`content/chunk_spans.py`).
 
     `referred` counts how often this holder has referred the requester to other peers that then delivered too
     little of this content. `is_update` says that the requester lacks only a small change, which goes first.

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from ringgossip.config import PeerConfig
-from ringgossip.content.chunk_ranges import MAX_RUN_BYTES
+from ringgossip.content.chunk_spans import MAX_SPAN_BYTES
 from ringgossip.identity import Address
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.net.path import RoundTripTime
@@ -25,7 +25,7 @@ DATA = Random(0).randbytes((CHUNKS - 1) * CHUNK + 100)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("route", ["whole", "segments", "tls", "relay"])
-async def test_only_the_damaged_chunks_of_runs_are_refused(
+async def test_only_the_damaged_chunks_of_spans_are_refused(
     nodes, tmp_path: Path, monkeypatch, publishes_at_once, route
 ) -> None:
     read, chunk_bad, stored = Outbox.read, Bodies.chunk_bad, Pull.stored
@@ -49,7 +49,7 @@ async def test_only_the_damaged_chunks_of_runs_are_refused(
     monkeypatch.setattr(Outbox, "read", read_damaged)
     monkeypatch.setattr(Bodies, "chunk_bad", note_refused)
     monkeypatch.setattr(Pull, "stored", note_accepted)
-    monkeypatch.setattr(Serving, "_run_bytes", lambda *_: MAX_RUN_BYTES)
+    monkeypatch.setattr(Serving, "_span_bytes", lambda *_: MAX_SPAN_BYTES)
     monkeypatch.setattr(Serving, "_should_compress", lambda *_: False)
     monkeypatch.setattr(RoundTripTime, "local", route != "segments")
     if route == "tls":

@@ -1,6 +1,6 @@
 """Draw a story for real peers: one of the simulator's stories, with programs and departures added.
 
-Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`chunk_ranges.py`).
+Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`chunk_spans.py`).
 Those four and two others run `start` and `join`, with default settings. In one, a trainer commits
 (`commits.py`). In every other ten, the kind `files` has a name of the user's. Every seventh seed has network
 volumes. Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, four in 23 have
@@ -38,7 +38,7 @@ Step = tuple[str, Data]
 
 class _Drawing:
     def __init__(self, seed: int) -> None:
-        # This search has programs of its own (`chunk_ranges.py`), and cannot play the simulator's.
+        # This search has programs of its own (`chunk_spans.py`), and cannot play the simulator's.
         candidates = (simulator.draw(base, with_programs=False) for base in count(seed, _NEXT_CANDIDATE))
         self._base = next(story for story in candidates if len(story["peers"]) <= _MAX_MACHINES)
         self._random = Random(seed)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content.chunk_ranges import RunDamaged
+from ringgossip.content.chunk_spans import SpanDamaged
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
 from tests.helpers.stores import content, fill, flip, manifest_of, receive, record_of
@@ -25,12 +25,12 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 def read_from(store: Store, first: int) -> bytes:
     into = bytearray(len(DATA) - first * CHUNK)
-    store.read_run(RECORD.root, first, memoryview(into))
+    store.read_span(RECORD.root, first, memoryview(into))
     return bytes(into)
 
 
 @pytest.mark.parametrize("present", [[0], [0, 3]])
-def test_run_is_written_and_served_before_and_after_completion(store: Store, present: list[int]) -> None:
+def test_span_is_written_and_served_before_and_after_completion(store: Store, present: list[int]) -> None:
     fill(store, RECORD, MANIFEST, DATA, only=present)
     assert store.verify_and_write(RECORD.root, 1, memoryview(DATA[CHUNK:]), MANIFEST.hashes[32:])
     assert read_from(store, 2) == DATA[2 * CHUNK :]
@@ -38,11 +38,11 @@ def test_run_is_written_and_served_before_and_after_completion(store: Store, pre
     assert read_from(store, 2) == DATA[2 * CHUNK :]
 
 
-def test_only_the_damaged_chunk_of_a_run_is_left_out(store: Store) -> None:
+def test_only_the_damaged_chunk_of_a_span_is_left_out(store: Store) -> None:
     fill(store, RECORD, MANIFEST, DATA, only=[])
     damaged = bytearray(DATA)
     damaged[2 * CHUNK] ^= 1
-    with pytest.raises(RunDamaged) as raised:
+    with pytest.raises(SpanDamaged) as raised:
         store.verify_and_write(RECORD.root, 0, memoryview(damaged), None)
     assert raised.value.wrong == (2,)
     with pytest.raises(StoreError):
@@ -51,7 +51,7 @@ def test_only_the_damaged_chunk_of_a_run_is_left_out(store: Store) -> None:
     assert store.finalise(RECORD).read_bytes() == DATA
 
 
-def test_changed_replica_is_found_inside_a_run(store: Store) -> None:
+def test_changed_replica_is_found_inside_a_span(store: Store) -> None:
     _, path = receive(store, DATA, chunk_size=CHUNK)
     path.chmod(0o600)
     flip(path, 3 * CHUNK)

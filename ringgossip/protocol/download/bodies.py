@@ -1,10 +1,10 @@
 """Incoming chunks: whether to accept each, and what follows once it is stored, or is not.
 
 A chunk is accepted even after its request has been reassigned, as long as we still lack it. A run
-(`content/chunk_ranges.py`) is accepted if any of its chunks is.
+(`content/chunk_spans.py`) is accepted if any of its chunks is.
 """
 
-from ringgossip.content.chunk_ranges import chunks_in_body
+from ringgossip.content.chunk_spans import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, Out
@@ -54,7 +54,7 @@ class Bodies:
         return {**dict.fromkeys(whole, size), last: length - size * len(whole)}
 
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> Out:
-        """Return `AcceptBody` or `DiscardBody` for a chunk or a run whose first bytes have arrived."""
+        """Return `AcceptBody` or `DiscardBody` for a chunk or a span whose first bytes have arrived."""
         source = self._scheduler.sources.get(peer)
         root = b"" if source is None else source.root_of(request, index)
         chunks = self.chunks_in(root, index, length)
@@ -69,8 +69,8 @@ class Bodies:
         manifest = self._slots.by_root[root].manifest
         assert manifest is not None
         hashes = b"".join(map(manifest.chunk_hash, chunks))
-        run = tuple(chunks.values()) if len(chunks) > 1 else ()
-        return [AcceptBody(peer, request, root, index, length, hashes, run), *out]
+        span = tuple(chunks.values()) if len(chunks) > 1 else ()
+        return [AcceptBody(peer, request, root, index, length, hashes, span), *out]
 
     def _chunk_arrives(
         self, peer: PeerId, request: int, index: int, length: int, now: float
@@ -124,7 +124,7 @@ class Bodies:
         chunks = self.chunks_in(root, index, length)
         for chunk, chunk_length in chunks.items():
             was_accepted = len(chunks) == 1 or (pending is not None and chunk in pending.begun)
-            # A duplicate inside a run was counted as waste when it arrived.
+            # A duplicate inside a span was counted as waste when it arrived.
             if was_accepted or (pull is not None and pull.verified and chunk not in pull.have):
                 out += self._note_stored(source, pending, pull, chunk, chunk_length, now)
         if pull is not None and pull.complete:

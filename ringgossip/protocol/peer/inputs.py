@@ -720,7 +720,7 @@ class PeerCore:
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
     ) -> list[Effect]:
-        """Handle a chunk or a run that was verified and written."""
+        """Handle a chunk or a span that was verified and written."""
         m = self.machines
         m.count("chunk_bytes_received", length)
         bodies = m.transfer.bodies
@@ -768,7 +768,7 @@ class PeerCore:
     def chunk_unreadable(
         self, peer: PeerId, request: int, root: bytes, index: int, now: float, count: int = 1
     ) -> list[Effect]:
-        """Handle a requested chunk, or a run of `count`, that could not be read from our disk."""
+        """Handle a requested chunk, or a span of `count`, that could not be read from our disk."""
         m = self.machines
         out = m.serving.chunk_unreadable(peer, request, root, index, now, count)
         return finish(m, out, now)

@@ -178,7 +178,7 @@ class Compression:
         return math.inf if granted is None else self._gains[granted.content].resting
 
     def joined(self, key: _Key, followers: int) -> None:
-        """Record that the chunk just granted became a run. Its size on the wire is then known."""
+        """Record that the chunk just granted became a span. Its size on the wire is then known."""
         if (granted := self._granted.pop(key, None)) is not None:
             self._gains[granted.content].resting -= followers
 

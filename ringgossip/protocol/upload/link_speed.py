@@ -8,7 +8,7 @@ A link that keeps up with compressed chunks may not keep up with raw ones. That 
 the link is 50 ms behind, and is repeated ever more rarely. Where a guess is needless or costly,
 all time counts, so that the link must really have carried that rate (`guesses`).
 
-Compressed small chunks form no runs, and cost over twice the CPU of raw ones. So a link that is confirmed as
+Compressed small chunks form no spans, and cost over twice the CPU of raw ones. So a link that is confirmed as
 fast stays raw for them as long as it really carries more than 1 Gbit/s. A guess gets no such allowance: it
 would take a whole sample of raw chunks to tell a link of 1 Gbit/s from a slightly faster one.
 """

@@ -7,8 +7,8 @@ Requests name content by its root. A peer with read restrictions is served only 
 artifact that it may read; `download/lifecycle.py` ensures that it cannot simply publish one with that root.
 
 Little is granted ahead: two chunks per link, or 20 ms of its throughput. That keeps scheduling decisions
-late, and control messages never wait behind a queue of chunks. For the same reason a run of uncompressed
-chunks (`content/chunk_ranges.py`) holds at most 10 ms of throughput.
+late, and control messages never wait behind a queue of chunks. For the same reason a span of uncompressed
+chunks (`content/chunk_spans.py`) holds at most 10 ms of throughput.
 """
 
 from bisect import insort
@@ -19,7 +19,7 @@ from ringgossip._base.bit_set import BitSet, set_of
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import Budget
-from ringgossip.content.chunk_ranges import MAX_RUN_BYTES
+from ringgossip.content.chunk_spans import MAX_SPAN_BYTES
 from ringgossip.content.chunks import HASH_BYTES, TINY_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
 from ringgossip.content.record import Record
@@ -145,9 +145,9 @@ class ChunkAnnouncements:
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
 _AHEAD_ON_TRIAL = 2 * 2**20  # bytes; what is granted stays raw, even if the link turns out to be slow
-_RUN_SECONDS = 0.010
-_MAX_RUN_CHUNKS = 64  # as many as one refusal can name
-_MAX_CHUNK_IN_RUN = 2**17  # bytes; larger chunks gain little, and `referrals.py` decides on each of them
+_SPAN_SECONDS = 0.010
+_MAX_SPAN_CHUNKS = 64  # as many as one refusal can name
+_MAX_CHUNK_IN_SPAN = 2**17  # bytes; larger chunks gain little, and `referrals.py` decides on each of them
 _PAUSE = 1.0  # seconds of idleness after which the throughput measurement restarts
 _LAST_SENT = 64  # contents per peer for which sent bytes are remembered
 _BITMAP = 900_000  # maximum bitmap bytes per `Have`
@@ -470,14 +470,14 @@ class Serving:
             least,
             try_planes,
         )
-        run = [wanted] if compress else self._take_run(requester, wanted, record.chunk_size)
-        length = sum(member.length for member in run)
+        span = [wanted] if compress else self._take_span(requester, wanted, record.chunk_size)
+        length = sum(member.length for member in span)
         on_wire = expected if compress else length
         before, _ = requester.granted.get(slot, (0, b""))
         requester.granted[slot] = before + length, wanted.root
         requester.granted_bytes += length
         swarm = wanted.root in self._progress
-        self._queue.granted(requester, run, chunks if swarm else None, now, on_wire / length)
+        self._queue.granted(requester, span, chunks if swarm else None, now, on_wire / length)
         chunk = requester.peer, wanted.request, wanted.root, wanted.index, length
         if compress:
             related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
@@ -486,30 +486,30 @@ class Serving:
                 *chunk, True, wanted.base, least, related_only, *planes, self._has_late_holders(record)
             )
         else:
-            send = SendChunk(*chunk, count=len(run))
+            send = SendChunk(*chunk, count=len(span))
         return [send, *self._charge(requester, on_wire, now)]
 
-    def _take_run(self, requester: Requester, first: QueuedChunk, chunk_size: int) -> list[QueuedChunk]:
+    def _take_span(self, requester: Requester, first: QueuedChunk, chunk_size: int) -> list[QueuedChunk]:
         """Return an uncompressed chunk, and the queued chunks that go with it."""
-        if chunk_size > _MAX_CHUNK_IN_RUN or not first.may_join_run:
+        if chunk_size > _MAX_CHUNK_IN_SPAN or not first.may_join_span:
             return [first]
         key = requester.peer, first.request, first.index
-        fitting = min(self._run_bytes(requester) // chunk_size, _MAX_RUN_CHUNKS)
+        fitting = min(self._span_bytes(requester) // chunk_size, _MAX_SPAN_CHUNKS)
         limit = int(min(fitting - 1, self._compression.raw_followers(key)))
-        run = [first, *self._queue.take_followers(requester, first, limit)] if limit > 0 else [first]
-        if len(run) > 1:
-            self._compression.joined(key, len(run) - 1)
-            requester.runs[first.request, first.index] = run
-        return run
+        span = [first, *self._queue.take_followers(requester, first, limit)] if limit > 0 else [first]
+        if len(span) > 1:
+            self._compression.joined(key, len(span) - 1)
+            requester.spans[first.request, first.index] = span
+        return span
 
-    def _run_bytes(self, requester: Requester) -> float:
-        """Return how long a run to this peer may be, given its throughput, the limits and the budget."""
+    def _span_bytes(self, requester: Requester) -> float:
+        """Return how long a span to this peer may be, given its throughput, the limits and the budget."""
         limits = self._bucket.rate, requester.bucket.rate
         left = self.account.left()
         return min(
-            MAX_RUN_BYTES,
-            requester.meter.rate * (_RUN_SECONDS + self._lag.pause),
-            *(limit * _RUN_SECONDS for limit in limits if limit is not None),
+            MAX_SPAN_BYTES,
+            requester.meter.rate * (_SPAN_SECONDS + self._lag.pause),
+            *(limit * _SPAN_SECONDS for limit in limits if limit is not None),
             NEVER if left is None else left,
         )
 
@@ -646,29 +646,29 @@ class Serving:
     ) -> Out:
         """Refuse a chunk that we could not read, or that no longer matches what was published.
 
-        The cause goes only to our own log, because it contains local paths. The chunks of a run are first
+        The cause goes only to our own log, because it contains local paths. The chunks of a span are first
         tried one by one, since most of them may be intact.
         """
         requester = self._requesters.get(peer)
         if requester is not None:
-            run = requester.runs.get((request, index))
+            span = requester.spans.get((request, index))
             self._settle(requester, request, index)
-            if run is not None:
-                self._queue_singly(requester, run)
+            if span is not None:
+                self._queue_singly(requester, span)
                 return self._grant(now)
         refusal = NoChunks(request, root, tuple(range(index, index + count)), "it cannot be read here")
         return [Send(peer, refusal, LINK), *self._grant(now)]
 
-    def _queue_singly(self, requester: Requester, run: list[QueuedChunk]) -> None:
-        for wanted in run:
+    def _queue_singly(self, requester: Requester, span: list[QueuedChunk]) -> None:
+        for wanted in span:
             wanted.alone, wanted.drained = True, self._place_in_drain(wanted)
-        requester.queue = sorted(run + requester.queue, key=order_of)
+        requester.queue = sorted(span + requester.queue, key=order_of)
         self._waiting[requester.peer] = requester
 
     def _settle(self, requester: Requester, request: int, index: int) -> None:
         length, _ = requester.granted.pop((request, index), (0, b""))
         requester.granted_bytes -= length
-        requester.runs.pop((request, index), None)
+        requester.spans.pop((request, index), None)
         if not requester.granted:
             self._abroad.pop(requester.peer, None)
         self._queue.settled(requester.peer, request, index)

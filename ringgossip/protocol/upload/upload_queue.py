@@ -18,8 +18,8 @@ The urgency is `QueuedChunk.level`. Within one requester's queue, chunks of the 
 `rank` of their artifact's kind, and then by the `priority` of their request. `QueuedChunk.order` combines
 these three.
 
-A *run* is several adjacent chunks of one request that are sent as one body, to save system calls
-(`content/chunk_ranges.py`).
+A span is several adjacent chunks of one request that are sent as one body, to save system calls
+(`content/chunk_spans.py`).
 
 Sources: for 2, start-time fair queueing (Goyal, Vin, Cheng 1996). For 3, rarest first comes within two rounds
 of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.
@@ -72,11 +72,11 @@ class QueuedChunk:
     # It is part of a growing file, such as a database, and the requester wants that file and is expected to
     # stay in the cluster. A drain serves such chunks sooner.
     is_awaited: bool = False
-    alone: bool = False  # It was part of a run that could not be read, so it is retried by itself.
+    alone: bool = False  # It was part of a span that could not be read, so it is retried by itself.
 
     @property
-    def may_join_run(self) -> bool:
-        """Whether it may be part of a run. Each chunk with a base gets its own chance to be a delta."""
+    def may_join_span(self) -> bool:
+        """Whether it may be part of a span. Each chunk with a base gets its own chance to be a delta."""
         return not self.alone and not self.base
 
     @property
@@ -110,7 +110,7 @@ class Requester:
     queue: list[QueuedChunk] = field(default_factory=list)
     # Chunks being sent to this peer: (request number, chunk index) -> (length in bytes, content root).
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
-    runs: dict[tuple[int, int], list[QueuedChunk]] = field(default_factory=dict)  # the runs among `granted`
+    spans: dict[tuple[int, int], list[QueuedChunk]] = field(default_factory=dict)  # the spans among `granted`
     granted_bytes: int = 0
     virtual_time: float = 0.0  # bytes granted, divided by their weight; the lowest goes next
     served_at: dict[int, float] = field(default_factory=dict)  # by level, of its last chunk in a regular turn
@@ -184,7 +184,7 @@ class UploadQueue:
         return requester, requester.queue.pop(position)
 
     def take_followers(self, requester: Requester, first: QueuedChunk, limit: int) -> list[QueuedChunk]:
-        """Remove and return up to `limit` queued chunks that form a run with the chunk just taken."""
+        """Remove and return up to `limit` queued chunks that form a span with the chunk just taken."""
         if self._bytes_sent_ahead.get(first.level):
             return []  # A starved request has earned only one chunk.
         queue, sent = requester.queue, self._sent.get(first.root)
@@ -197,7 +197,7 @@ class UploadQueue:
             ):
                 return False
             is_as_rare = sent is None or sent[wanted.index] <= sent[first.index]
-            return is_as_rare and wanted.may_join_run
+            return is_as_rare and wanted.may_join_span
 
         start = next((at for at, wanted in enumerate(queue[:_LOOKAHEAD]) if follows(wanted, 1)), len(queue))
         followers: list[QueuedChunk] = []
@@ -274,7 +274,7 @@ class UploadQueue:
     def granted(
         self,
         requester: Requester,
-        run: Sequence[QueuedChunk],
+        span: Sequence[QueuedChunk],
         chunks: int | None,
         now: float,
         compression_ratio: float = 1.0,
@@ -284,7 +284,7 @@ class UploadQueue:
         `compression_ratio` is its expected size on the wire, divided by its length. `chunks` is its content's
         chunk count if peers have registered interest in it, otherwise None.
         """
-        first, length = run[0], sum(wanted.length for wanted in run)
+        first, length = span[0], sum(wanted.length for wanted in span)
         self._limit.granted((requester.peer, first.request, first.index), length, first.level, now)
         for level, passed in self._bytes_sent_ahead.items():
             if first.level <= level:
@@ -295,7 +295,7 @@ class UploadQueue:
             sent = self._sent.get(first.root)
             if sent is None:
                 sent = self._sent[first.root] = bytearray(chunks)
-            for wanted in run:
+            for wanted in span:
                 sent[wanted.index] = min(255, sent[wanted.index] + 1)
 
     def settled(self, peer: PeerId, request: int, index: int) -> None:

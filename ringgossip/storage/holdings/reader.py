@@ -17,7 +17,7 @@ from pathlib import Path
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.clock import monotonic
 from ringgossip._base.text import bytes_text
-from ringgossip.content.chunk_ranges import split_run
+from ringgossip.content.chunk_spans import split_span
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
@@ -73,7 +73,7 @@ class Reader:
                 break
         raise problem
 
-    def read_run(self, root: bytes, first: int, view: memoryview) -> bool:
+    def read_span(self, root: bytes, first: int, view: memoryview) -> bool:
         """Fill `view` with verified adjacent chunks in one read; False if each needs its own `read`."""
         for stored in self._table.stored_files(root):
             if stored.own is None and stored.listing is None:  # One file holds all chunks.
@@ -81,7 +81,7 @@ class Reader:
                     verified = stored.verified
                     self.read_file(stored, first, view)
                     self.inspect(stored)
-                    for index, chunk in split_run(first, view, stored.chunk_size):
+                    for index, chunk in split_span(first, view, stored.chunk_size):
                         self._verify(stored, verified, index, chunk)
                     return True
         return False

@@ -302,7 +302,7 @@ class Partial:
         except OSError as problem:
             raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
-    def write_run(self, indices: list[int], view: memoryview) -> bool:
+    def write_span(self, indices: list[int], view: memoryview) -> bool:
         """Write verified adjacent chunks at once; return False if each needs a `write` of its own."""
         if self.is_update or self.folder is not None:
             return False

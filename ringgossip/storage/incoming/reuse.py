@@ -3,7 +3,7 @@
 Other versions of the same artifact are compared by position first, since databases change pages in place. A
 user's file that seems to be equal is next, and the remaining chunks are looked up by hash in the whole store.
 
-The kernel copies runs of adjacent chunks, sharing blocks where the file system can, while a second thread
+The kernel copies spans of adjacent chunks, sharing blocks where the file system can, while a second thread
 reads them back and hashes them. This verifies the new file itself, whatever happens to the old one. Measured
 for 1 GiB: 1.7 CPU seconds on two cores, against 2.6 on one core when copying through our own memory.
 """
@@ -54,13 +54,13 @@ _Result = tuple[Sequence[int], Sequence[int]]  # (chunks verified and written, c
 
 
 @dataclass(slots=True)
-class Run:
+class Span:
     """Adjacent chunks of the new file and their source: an open file, or another content."""
 
     first: int
     count: int
     source: Handle[AnyFile] | None  # an open file with the same chunk size
-    source_first: int  # index of the run's first chunk in the source
+    source_first: int  # index of the span's first chunk in the source
     root: bytes = b""  # without `source`: the content to read from, chunk by chunk
     in_place: bool = False  # The chunks are already in the new file and only need verifying.
 
@@ -87,7 +87,7 @@ class Reuse:
         self._kernel_copies = True
         # Inode of the unindexed file at the replica's path, while that file may equal the new version.
         self.orphan_inode: int | None = None
-        self.runs: list[Run] = []
+        self.spans: list[Span] = []
         self.planned = BitSet(partial.written.length)
         try:
             self._plan(orphan, siblings, users_files)
@@ -110,8 +110,8 @@ class Reuse:
             self._prefetch(wanted)
         if missing and not partial.manifest.is_tiny:
             self._by_hash(missing)
-        for run in self.runs:
-            for index in range(run.first, run.first + run.count):
+        for span in self.spans:
+            for index in range(span.first, span.first + span.count):
                 self.planned.add(index)
 
     # --- planning -------------------------------------------------------------------------------
@@ -168,13 +168,13 @@ class Reuse:
     def _by_claim(self, missing: list[int]) -> list[int]:
         """Plan to verify the chunks that an earlier process may have written; return the others."""
         claimed = self._partial.claimed
-        for first, count in _runs([index for index in missing if index in claimed]):
-            self.runs.append(Run(first, count, None, first, in_place=True))
+        for first, count in _spans([index for index in missing if index in claimed]):
+            self.spans.append(Span(first, count, None, first, in_place=True))
         return [index for index in missing if index not in claimed]
 
     def _add(self, indices: list[int], handle: Handle[AnyFile] | None, root: bytes = b"") -> None:
-        for first, count in _runs(indices):
-            self.runs.append(Run(first, count, handle, first, root))
+        for first, count in _spans(indices):
+            self.spans.append(Span(first, count, handle, first, root))
 
     def _by_orphan(self, missing: list[int], orphan: Path) -> list[int]:
         """Plan chunks from an unindexed file at the replica's path; return those still missing."""
@@ -250,7 +250,7 @@ class Reuse:
         )
 
     def _extend(self, index: int, root: bytes, at: int) -> None:
-        last = self.runs[-1] if self.runs else None
+        last = self.spans[-1] if self.spans else None
         if (
             last is not None
             and last.root == root
@@ -260,7 +260,7 @@ class Reuse:
         ):
             last.count += 1
         else:
-            self.runs.append(Run(index, 1, None, at, root))
+            self.spans.append(Span(index, 1, None, at, root))
 
     # --- copying ----------------------------------------------------------------------------------
 
@@ -289,10 +289,10 @@ class Reuse:
     def _update(self, buffer: memoryview) -> Generator[_Result, None, None]:
         """Verify each chunk before writing it; an in-place update reads it into memory anyway."""
         partial = self._partial
-        for run in self.runs:
-            for step, index in enumerate(range(run.first, run.first + run.count)):
+        for span in self.spans:
+            for step, index in enumerate(range(span.first, span.first + span.count)):
                 view = buffer[: partial.length(index)]
-                got = self._read(run, run.source_first + step, view)
+                got = self._read(span, span.source_first + step, view)
                 if got == len(view) and hash_bytes(view) == partial.manifest.chunk_hash(index):
                     partial.write(index, view)
                     yield (index,), ()
@@ -308,10 +308,10 @@ class Reuse:
     ) -> Iterator[_Result]:
         """Copy the end of a folder first: without the listing, other chunks would be written twice."""
         end = self._partial.written.length - 2
-        for run in self.runs:
-            for at in range(max(0, end - run.first), run.count):
-                self._copy_run(run, at, 1, buffer)
-                verifier.submit(run.first + at, 1)
+        for span in self.spans:
+            for at in range(max(0, end - span.first), span.count):
+                self._copy_span(span, at, 1, buffer)
+                verifier.submit(span.first + at, 1)
         yield from verifier.rest()
         folder.known.wait(_LISTING_SECONDS)
 
@@ -324,15 +324,15 @@ class Reuse:
         per_piece = self._piece // self._partial.record.chunk_size
         if self._partial.folder is not None:
             yield from self._find_files(self._partial.folder, verifier, buffer)
-        for run in self.runs:
-            for start in range(0, run.count, per_piece):
-                count = min(per_piece, run.count - start)
-                if self._partial.has(run.first + start, count):
+        for span in self.spans:
+            for start in range(0, span.count, per_piece):
+                count = min(per_piece, span.count - start)
+                if self._partial.has(span.first + start, count):
                     # Already written: the file was reused from an older version of the folder.
-                    yield range(run.first + start, run.first + start + count), ()
+                    yield range(span.first + start, span.first + start + count), ()
                     continue
-                self._copy_run(run, start, count, buffer)
-                verifier.submit(run.first + start, count)
+                self._copy_span(span, start, count, buffer)
+                verifier.submit(span.first + start, count)
                 yield from verifier.verified()
         yield from verifier.rest()
 
@@ -341,28 +341,28 @@ class Reuse:
             handle.close()
         self._opened.clear()
 
-    def _copy_run(self, run: Run, start: int, count: int, buffer: memoryview) -> None:
-        """Copy chunks of a run into the file, unverified, skipping those downloaded meanwhile."""
+    def _copy_span(self, span: Span, start: int, count: int, buffer: memoryview) -> None:
+        """Copy chunks of a span into the file, unverified, skipping those downloaded meanwhile."""
         try:
-            if not self._fill(run, start, count, buffer):
+            if not self._fill(span, start, count, buffer):
                 for one in range(start, start + count):
-                    self._fill(run, one, 1, buffer)
+                    self._fill(span, one, 1, buffer)
         except OSError as problem:
             raise store_error(problem, f"{self._partial.record.key.text} cannot be written") from None
 
-    def _fill(self, run: Run, start: int, count: int, buffer: memoryview) -> bool:
-        partial, first = self._partial, run.first + start
-        if run.in_place:
+    def _fill(self, span: Span, start: int, count: int, buffer: memoryview) -> bool:
+        partial, first = self._partial, span.first + start
+        if span.in_place:
             if not partial.moved:
                 # After a failed sync, Linux marks the lost pages as clean, so write them again.
                 view = buffer[: partial.span(first, count)]
                 got = partial.read_back(first, view)
                 return partial.fill(first, count, lambda fd, at, _: write_at(fd, view[:got], at))
             return True
-        if run.source is not None and self._kernel_copies:
+        if span.source is not None and self._kernel_copies:
             try:
-                with run.source as source:
-                    there = (run.source_first + start) * partial.record.chunk_size
+                with span.source as source:
+                    there = (span.source_first + start) * partial.record.chunk_size
                     return partial.fill(
                         first, count, lambda fd, at, length: copy_range(source, there, length, fd, at)
                     )
@@ -375,24 +375,24 @@ class Reuse:
                 # on.
                 self._kernel_copies = problem.errno == errno.EIO
         view = buffer[: partial.span(first, count)]
-        got = self._read(run, run.source_first + start, view)
+        got = self._read(span, span.source_first + start, view)
         return partial.fill(first, count, lambda fd, at, _: write_at(fd, view[:got], at))
 
-    def _read(self, run: Run, first: int, view: memoryview) -> int:
-        """Read from the run's file, or else from any copy of its content; return the bytes read."""
+    def _read(self, span: Span, first: int, view: memoryview) -> int:
+        """Read from the span's file, or else from any copy of its content; return the bytes read."""
         chunk_size = self._partial.record.chunk_size
-        if run.source is not None:
+        if span.source is not None:
             try:
-                with run.source as fd:
+                with span.source as fd:
                     return read_at(fd, view, first * chunk_size)
             except (OSError, StoreError):
                 pass
-        if not run.root:
+        if not span.root:
             return 0
         for at in range(0, len(view), chunk_size):
             chunk = view[at : at + chunk_size]
             try:
-                self._holdings.reader.read(run.root, first + at // chunk_size, chunk)
+                self._holdings.reader.read(span.root, first + at // chunk_size, chunk)
             except StoreError:
                 # This chunk will fail verification; the following ones may be intact.
                 chunk[:] = bytes(len(chunk))
@@ -524,8 +524,8 @@ def _split(missing: list[int], manifest: Manifest, other: Manifest) -> tuple[lis
     return same, rest
 
 
-def _runs(indices: list[int]) -> Iterator[tuple[int, int]]:
-    """Yield (first, count) for each run of adjacent values in the ascending `indices`."""
+def _spans(indices: list[int]) -> Iterator[tuple[int, int]]:
+    """Yield (first, count) for each span of adjacent values in the ascending `indices`."""
     first = count = 0
     for index in indices:
         if count and index == first + count:

@@ -1,7 +1,7 @@
-"""Decode a chunk or a run that has arrived, verify it, and write it to its partial file."""
+"""Decode a chunk or a span that has arrived, verify it, and write it to its partial file."""
 
 from ringgossip.content import planes
-from ringgossip.content.chunk_ranges import RunDamaged, chunks_in_body, split_run
+from ringgossip.content.chunk_spans import SpanDamaged, chunks_in_body, split_span
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.files.disk import ChunkMissing
@@ -16,7 +16,7 @@ def write_chunk(
 ) -> bool | None:
     """Return True if the chunk was written, False if it is wrong, and None if its delta base is gone."""
     if len(chunks_in_body(index, len(data), partial.record.size, partial.record.chunk_size)) > 1:
-        return _write_run(partial, index, data, hash_)
+        return _write_span(partial, index, data, hash_)
     if index >= partial.manifest.chunk_count or len(data) > partial.length(index):
         return False
     if hash_ not in (None, partial.manifest.chunk_hash(index)):
@@ -38,20 +38,20 @@ def write_chunk(
     return _write_valid(partial, index, _unpack(partial, index, data, older))
 
 
-def _write_run(partial: Partial, first: int, run: memoryview, hashes: bytes | None) -> bool:
-    """Write the correct chunks of a run; raise `RunDamaged` if there are others."""
+def _write_span(partial: Partial, first: int, span: memoryview, hashes: bytes | None) -> bool:
+    """Write the correct chunks of a span; raise `SpanDamaged` if there are others."""
     manifest = partial.manifest
-    chunks = dict(split_run(first, run, manifest.chunk_size))
+    chunks = dict(split_span(first, span, manifest.chunk_size))
     if hashes is not None and hashes != b"".join(map(manifest.chunk_hash, chunks)):
         return False
     wrong = tuple(index for index, chunk in chunks.items() if hash_bytes(chunk) != manifest.chunk_hash(index))
-    if not wrong and partial.write_run(list(chunks), run):
+    if not wrong and partial.write_span(list(chunks), span):
         return True
     for index, chunk in chunks.items():
         if index not in wrong:
             partial.write(index, chunk)
     if wrong:
-        raise RunDamaged(wrong)
+        raise SpanDamaged(wrong)
     return True
 
 

@@ -127,7 +127,7 @@ class DeltaWriter:
                 if self._there and not self._base:  # A delta file is mostly holes.
                     prefetch(output, wanted, self._chunk_size)
             shares = _shares(wanted, self._total)
-            results = [readers.submit(self._gather, state, output, runs, check) for runs in shares]
+            results = [readers.submit(self._gather, state, output, spans, check) for spans in shares]
             try:
                 with reading(state) as database:
                     self._examine(database, state.read_page)
@@ -212,12 +212,12 @@ class DeltaWriter:
     # --- copying ----------------------------------------------------------------------------------
 
     def _gather(
-        self, state: CommittedState, target: AnyFile, runs: list[range], check: Callable[[int, int], None]
+        self, state: CommittedState, target: AnyFile, spans: list[range], check: Callable[[int, int], None]
     ) -> None:
         """Hash these chunks, and write those that the target lacks."""
-        total = sum(map(len, runs))
+        total = sum(map(len, spans))
         per_check = max(1, _CHECK_BYTES // self._chunk_size)
-        for done, (index, chunk) in enumerate(self._read_chunks(state, runs), 1):
+        for done, (index, chunk) in enumerate(self._read_chunks(state, spans), 1):
             slot = _slot(index)
             hash_ = hash_bytes(chunk)
             self.hashes[slot] = hash_
@@ -234,14 +234,14 @@ class DeltaWriter:
             if done % per_check == 0 or done == total:
                 check(done, total)
 
-    def _read_chunks(self, state: CommittedState, runs: list[range]) -> Iterator[tuple[int, memoryview]]:
+    def _read_chunks(self, state: CommittedState, spans: list[range]) -> Iterator[tuple[int, memoryview]]:
         """Yield each chunk's index and bytes, which are valid until the next."""
         chunk_size = self._chunk_size
         per_step = max(1, _STEP_BYTES // chunk_size)
         buffer = memoryview(bytearray(per_step * chunk_size))
-        for run in runs:
-            for first in run[::per_step]:
-                end = min(first + per_step, run.stop)
+        for span in spans:
+            for first in span[::per_step]:
+                end = min(first + per_step, span.stop)
                 view = buffer[: min(end * chunk_size, self.size) - first * chunk_size]
                 state.read_into(view, first * chunk_size)
                 for index in range(first, end):
@@ -286,7 +286,7 @@ class DeltaWriter:
             own = set()
             os.ftruncate(target, 0)
         missing = [index for index in range(self._total) if index not in own]
-        for index, chunk in self._read_chunks(state, list(_runs(missing))):
+        for index, chunk in self._read_chunks(state, list(_spans(missing))):
             write_at(target, chunk, index * self._chunk_size)
 
 
@@ -300,12 +300,12 @@ def _shares(wanted: list[int] | None, total: int) -> list[list[range]]:
     if wanted is None:
         step = max(1, -(-total // READERS))
         return [[range(first, min(total, first + step))] for first in range(0, total, step)]
-    runs = list(_runs(wanted))
-    return [runs[first::READERS] for first in range(READERS)]
+    spans = list(_spans(wanted))
+    return [spans[first::READERS] for first in range(READERS)]
 
 
-def _runs(indices: list[int]) -> Iterator[range]:
-    """Yield a range for each run of adjacent indices."""
+def _spans(indices: list[int]) -> Iterator[range]:
+    """Yield a range for each span of adjacent indices."""
     first = 0
     for end, index in enumerate(indices, 1):
         if end == len(indices) or indices[end] != index + 1:

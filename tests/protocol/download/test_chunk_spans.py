@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from ringgossip.config.settings import Budget
-from ringgossip.content.chunk_ranges import chunks_in_body
+from ringgossip.content.chunk_spans import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, LinkId, Out, Send, SendChunk
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
@@ -33,7 +33,7 @@ RECORD = Origin().record(manifest_of(100))
         (500, 2 * CHUNK, 1),
     ],
 )
-def test_run_is_at_most_a_mebibyte_and_ends_with_a_chunk(first: int, length: int, count: int) -> None:
+def test_span_is_at_most_a_mebibyte_and_ends_with_a_chunk(first: int, length: int, count: int) -> None:
     assert chunks_in_body(first, length, 100 * CHUNK + 5, CHUNK) == range(first, first + count)
 
 
@@ -84,7 +84,7 @@ class Sender:
         return sent
 
 
-def test_run_ends_at_its_maximum_at_a_gap_and_with_its_request() -> None:
+def test_span_ends_at_its_maximum_at_a_gap_and_with_its_request() -> None:
     sender = Sender().request([*range(20), 30, 31]).request([32, 33], number=2)
     assert sender.bodies() == [(0, 16), (16, 4), (30, 2), (32, 2)]
     assert sender.serving.backlog(A) == sender.serving.chunk_bytes_not_sent == 0
@@ -104,15 +104,15 @@ def test_older_peers_and_slow_links_get_single_chunks(conditions: dict) -> None:
     ],
     ids=["total", "peer", "budget"],
 )
-def test_run_stays_within_limits_and_budget(limit: dict) -> None:
+def test_span_stays_within_limits_and_budget(limit: dict) -> None:
     assert Sender(**limit).request(range(40)).bodies() == [(0, 3)]
 
 
-def test_cancelled_chunk_splits_a_run() -> None:
+def test_cancelled_chunk_splits_a_span() -> None:
     assert Sender().request(range(24)).hear(CancelChunks(1, (20,))).bodies() == [(0, 16), (16, 4), (21, 3)]
 
 
-def test_runs_do_not_postpone_the_next_attempt_to_compress() -> None:
+def test_spans_do_not_postpone_the_next_attempt_to_compress() -> None:
     assert Sender().request(range(40), compressed=True).bodies() == [
         (0, 1),
         (1, 16),
@@ -126,13 +126,13 @@ def test_chunks_with_a_delta_base_travel_alone() -> None:
     assert len(Sender().request(range(40), compressed=True, bases=b"b" * 32 * 40).bodies()) == 40
 
 
-def test_only_the_unreadable_chunk_of_a_run_is_refused() -> None:
+def test_only_the_unreadable_chunk_of_a_span_is_refused() -> None:
     sender = Sender().request(range(4))
     assert sender.bodies(unreadable=2) == [(0, 1), (1, 1), (3, 1)]
     assert sender.refused == [2]
 
 
-def test_run_that_cannot_be_read_again_for_a_resend_is_refused_whole() -> None:
+def test_span_that_cannot_be_read_again_for_a_resend_is_refused_whole() -> None:
     sender = Sender().request(range(4))
     sender.bodies()
     [refusal] = sender.serving.chunk_unreadable(A, 1, RECORD.root, 0, 0.0, 4)
@@ -143,7 +143,7 @@ def test_run_that_cannot_be_read_again_for_a_resend_is_refused_whole() -> None:
 
 
 @pytest.mark.parametrize("duplicates", [(), (0,), (1, 3)])
-def test_run_completes_a_download_and_counts_its_duplicates_once(duplicates: tuple[int, ...]) -> None:
+def test_span_completes_a_download_and_counts_its_duplicates_once(duplicates: tuple[int, ...]) -> None:
     manifest = manifest_of(4)
     puller, record = pulling(manifest, A)
     bodies, (_, request, _) = puller.transfer.bodies, puller.asked()[0]
@@ -156,7 +156,7 @@ def test_run_completes_a_download_and_counts_its_duplicates_once(duplicates: tup
     assert (bodies.chunk_bytes_wasted, bodies.chunk_bytes_not_received) == (len(duplicates) * CHUNK, 0)
 
 
-def test_run_beyond_the_end_counts_as_a_bad_chunk() -> None:
+def test_span_beyond_the_end_counts_as_a_bad_chunk() -> None:
     puller, _ = pulling(manifest_of(4), A)
     discard, told, *_ = puller.transfer.bodies.body_arrives(A, puller.asked()[0][1], 2, 3 * CHUNK, 0.0)
     assert isinstance(discard, DiscardBody) and isinstance(told, Emit) and isinstance(told.event, BadChunk)
@@ -164,7 +164,7 @@ def test_run_beyond_the_end_counts_as_a_bad_chunk() -> None:
 
 
 @pytest.mark.slow
-def test_simulated_swarm_completes_although_one_peer_damages_its_runs() -> None:
+def test_simulated_swarm_completes_although_one_peer_damages_its_spans() -> None:
     world = world_of(
         *(PeerSpec(f"n{index}", rules=RuleSettings(want=("games",)), up=200e6) for index in range(3))
     )
