@@ -5,10 +5,9 @@ Two peers run in a private network namespace with a 1 Gbit/s link. The interface
 traffic in both directions, including gossip and TCP headers. The cases:
 
     games      a database of 10,000 self-play games (244 MB) gets 100 more
-    model      1 % of the values change in a 100 MB bf16 checkpoint that `torch.save` overwrites
-    llm        the same in 4 GB of weights that are renamed into place, with the peers' memory and without
-               rsync; only with `--only llm`
     pages      1 % of the 4 KiB pages of a 1 GiB database get random bytes
+    llm        1 % of 4 GB of random bf16 weights change, and are renamed into place. It shows the peers'
+               memory, without rsync; only with `--only llm`
 
 Time runs from the `publish` call, snapshot included, to the receipt for the verified copy. rsync (a
 daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and the new replica.
@@ -20,7 +19,6 @@ daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and
 
 import argparse
 import filecmp
-import importlib.util
 import os
 import random
 import shutil
@@ -103,29 +101,6 @@ class Games:
         add_games(self._path, self._more, self._rng)
 
 
-class Model:
-    kind, file, title = "models", "model.pth", "new values in 1 % of 100 MB of bf16 weights"
-
-    def __init__(self, path: Path, scale: float) -> None:
-        import torch
-
-        self._path, self._torch = path, torch
-        torch.manual_seed(1)
-        layers = max(1, int(25 * scale))
-        self._weights = {
-            f"layers.{n}.weight": (0.02 * torch.randn(1024, 2048)).to(torch.bfloat16) for n in range(layers)
-        }
-        torch.save(self._weights, path)
-
-    def change(self) -> None:
-        torch = self._torch
-        for weight in self._weights.values():
-            flat = weight.view(-1)
-            chosen = torch.randperm(len(flat))[: len(flat) // 100]
-            flat[chosen] = (0.02 * torch.randn(len(chosen))).to(torch.bfloat16)
-        torch.save(self._weights, self._path)
-
-
 class LanguageModel:
     _BLOCK = 4_000_000  # weights
 
@@ -161,7 +136,7 @@ class Pages:
         change(self._database, 0.01, self._rng)
 
 
-CASES = {"games": Games, "model": Model, "pages": Pages}
+CASES = {"games": Games, "pages": Pages}
 
 
 def measure(case: str, folder: Path, rounds: int, scale: float) -> list[str]:
@@ -184,8 +159,6 @@ def measure(case: str, folder: Path, rounds: int, scale: float) -> list[str]:
             by_ringgossip.append(ours(peers, what.kind, source))
             after = peers[1].wait_complete(what.kind, "node-0", what.file, 1, 60)
             shutil.copyfile(after, resting)
-            if what.kind == "models" and source.read_bytes() != after.read_bytes():
-                raise SystemExit("the copy differs")
             by_rsync.append(rsync(url, resting, target))
             progress(f"{case} {number + 1}: {by_ringgossip[-1]}")
     return [what.title, *medians(by_ringgossip), *medians(by_rsync)]
@@ -231,8 +204,6 @@ def main() -> int:
         with scratch(options.folder) as folder:
             if case == "llm":
                 rows.append(measure_llm(folder, rounds, scale))
-            elif case == "model" and not importlib.util.find_spec("torch"):
-                skipped("the model needs torch")
             else:
                 rows.append(measure(case, folder, rounds, scale))
     print(table(["change", "ringgossip sends, MB", "its time, s", "rsync sends, MB", "its time, s"], rows))
