@@ -81,10 +81,10 @@ MAX_SIZES = {
 # Limits of nested tables, which hold requested or queued chunks.
 MAX_NESTED_SIZES = {
     "transfer._slots.by_root[].asked": 4096, "transfer._slots.by_key[].asked": 4096,
-    "transfer.scheduler.sources[].asks": 1024, "transfer.scheduler.sources[].cancelled": 64,
+    "transfer.scheduler.sources[].requests": 1024, "transfer.scheduler.sources[].cancelled": 64,
     "serving._requesters[].queue": 8192, "serving._requesters[].granted": 1024,
     "serving._waiting[].queue": 8192, "serving._waiting[].granted": 1024,
-    "transfer.scheduler.engaged[].asks": 1024, "transfer.scheduler.engaged[].cancelled": 64,
+    "transfer.scheduler.engaged[].requests": 1024, "transfer.scheduler.engaged[].cancelled": 64,
     "serving._referrals._spreads[].given": 4096,
 }  # fmt: skip
 

@@ -93,7 +93,7 @@ def test_broken_link_frees_its_upload_slot() -> None:
 
 
 def test_fast_link_is_granted_twenty_milliseconds_ahead(monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.upload.serving._MAX_CHUNK_IN_RUN", 0)  # one chunk a body
+    monkeypatch.setattr("ringgossip.protocol.upload.serving._MAX_CHUNK_IN_SPAN", 0)  # one chunk a body
     machine = serving(RECORD)
     out = hear(machine, A, GetChunks(1, RECORD.root, tuple(range(64))))
     out += hear(machine, A, GetChunks(2, RECORD.root, tuple(range(64))))
