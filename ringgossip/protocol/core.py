@@ -167,8 +167,7 @@ class SendChunk:
     With `accepts_planes`, byte planes that are already encoded may be sent instead. With `try_planes`, the
     link is also slow enough to encode them.
 
-    With a `count` above 1 the body is a span (`content/chunk_spans.py`) of `length` bytes, and never
-    compressed.
+    With a `count` above 1 the body is an uncompressed span (`content/chunk_spans.py`) of `length` bytes.
     """
 
     peer: PeerId
@@ -873,8 +872,7 @@ class Draft:
     withdrawn: bool = False  # a withdrawal, with no content
     revive: bool = True  # republish a withdrawn artifact even if its content is unchanged
     attrs: VersionAttributes = NO_ATTRS  # `published_at` defaults to the current time
-    # An amendment: changes only the terms in `attrs`, and keeps the newest version's content, times and
-    # stamp.
+    # An amendment changes only the terms in `attrs`. The newest version's content, times and stamp stay.
     amends: bool = False
     recreated: bool = False  # a database that has none of the sampled games of our last version
     restores: bool = False  # Bring back our expired version, pinned; refused if the content is another.

@@ -15,8 +15,8 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     removed version          the artifact                              had SEQUENCE    the reason
     version to hand over     the artifact                              unsent SEQUENCE the sequence
     first seen               the artifact                              first_seen      Unix milliseconds
-    set aside                the artifact                              set_aside       the end's sequence
-    version in the trash     the artifact                              trash SEQUENCE  its end, Unix ms
+    set aside                the artifact                              set_aside       tombstone's sequence
+    version in the trash     the artifact                              trash SEQUENCE  when it ended, Unix ms
     failed disk writes       the artifact                              tries           their count
 
 Requests, pins and evictions are in `policy/persisted_flags.py`. Rows with the flags `can sni` and `stopped`
@@ -212,12 +212,12 @@ def store_first_seen(key: ArtifactKey, milliseconds: int) -> PersistFlag:
 
 
 def set_aside(rows: FlagRows) -> dict[ArtifactKey, int]:
-    """Return the expired checkpoints that are set aside, each with the sequence of its end."""
+    """Return the expired checkpoints that are set aside, each with the sequence of its tombstone."""
     return _numbers(rows, _SET_ASIDE)
 
 
 def store_set_aside(key: ArtifactKey, sequence: int) -> PersistFlag:
-    """Persist that a checkpoint was set aside after the end with this sequence; 0 deletes the row."""
+    """Persist that a checkpoint was set aside after the tombstone with this sequence; 0 deletes the row."""
     return PersistFlag(key, _SET_ASIDE, sequence)
 
 

@@ -205,9 +205,8 @@ class Lateness:
     def sample(self, now: float) -> None:
         """Track the versions that are newly missing, and forget the others. Of too many, the oldest stay."""
         timelines = {}
-        for record, peer, held in islice(
-            chain(self._remaining(), self._missing_versions.all()), _MAX_MISSING_VERSIONS
-        ):
+        missing = chain(self._remaining(), self._missing_versions.all())
+        for record, peer, held in islice(missing, _MAX_MISSING_VERSIONS):
             timeline = self._timelines.get((record.key, peer)) or Timeline()
             timeline.add(record.sequence, now, held=held)
             timelines[record.key, peer] = timeline

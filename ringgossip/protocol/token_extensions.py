@@ -82,11 +82,11 @@ class TokenExtensions:
     def _add(self, packed: bytes) -> None:
         # Verify only an order that would be stored, so that known ones cost no signature check.
         token, not_after = claimed_by(packed)
-        rival = self._orders.get(token)
-        if rival is None and len(self._orders) >= MAX_EXTENSIONS:
-            rival = min(self._orders.values(), key=lambda order: order.not_after)
-        if rival is None or rival.not_after < not_after:
+        replaced = self._orders.get(token)
+        if replaced is None and len(self._orders) >= MAX_EXTENSIONS:
+            replaced = min(self._orders.values(), key=lambda order: order.not_after)
+        if replaced is None or replaced.not_after < not_after:
             order = self._signer.read_extension(packed)
-            if rival is not None:
-                del self._orders[rival.token]
+            if replaced is not None:
+                del self._orders[replaced.token]
             self._orders[token] = order

@@ -1,4 +1,4 @@
-"""The games outgrow one disk: trainers with `keep:` share the old ones."""
+"""The games outgrow one disk: trainers with `keep:` divide the old ones."""
 
 from collections import Counter
 from dataclasses import replace
@@ -58,7 +58,7 @@ def downloads(world):
 
 
 @pytest.mark.parametrize("limit", [{"newest": 4}, {"seconds": 5}, *at_release({"bytes": 4 * JOB})])
-def test_one_scan_leaves_even_shares_that_only_their_keepers_have_pledged(limit):
+def test_one_scan_spreads_old_games_evenly_and_only_their_keepers_pledge(limit):
     world = cluster(*trainers(6, **limit))
     play(world, range(40))
     assert copies(world, range(36)) == {2}
@@ -85,8 +85,8 @@ def test_larger_limits_do_not_attract_all_old_games():
     assert copies(world, range(14)) == {2} and all(len(held(node)) < 17 for node in world.nodes[1:])
 
 
-@pytest.mark.parametrize(("limits", "largest_share"), [((2, 13), 3), ((2, 2, 2, 2), 8)])
-def test_models_are_left_to_a_holder_whose_own_limit_covers_them(limits, largest_share):
+@pytest.mark.parametrize(("limits", "max_beyond_limit"), [((2, 13), 3), ((2, 2, 2, 2), 8)])
+def test_models_are_left_to_a_holder_whose_own_limit_covers_them(limits, max_beyond_limit):
     rules = [replace(RULES, copies=1, keep=(Keep(kind="models", newest=newest),)) for newest in limits]
     holders = (PeerSpec(f"h{n}", rules=one) for n, one in enumerate(rules))
     world = cluster(*holders, player=replace(RULES, copies=1))
@@ -95,7 +95,7 @@ def test_models_are_left_to_a_holder_whose_own_limit_covers_them(limits, largest
         world.run(1.0)
     world.run(100.0)
     assert copies(world, range(16 - max(limits))) == {1}
-    assert len(held(world.nodes[1])) <= 2 + largest_share
+    assert len(held(world.nodes[1])) <= 2 + max_beyond_limit
 
 
 @pytest.mark.parametrize("old_node", [1, 2])  # One of them scans first.
@@ -107,7 +107,7 @@ def test_peer_of_the_last_release_is_not_left_with_all_old_models(old_node):
     old = world.nodes[old_node].core.machines.eviction
     answer = old._answer
     old._answer = lambda request, *others: answer(replace(request, within_keep=False), *others)
-    old._pass_share_on = lambda *_: []
+    old._pass_on = lambda *_: []
     words = old._rules._state_words
     old._rules._state_words = lambda me: words(me) - {DECLINES}
     for step in range(30):
@@ -150,11 +150,11 @@ def test_silent_keeper_is_passed_over():
 def test_each_copy_of_a_lost_keeper_is_made_once(is_author_gone):
     world = cluster(*trainers(5, newest=2))
     play(world, range(16))
-    before, share = downloads(world), len(held(world.nodes[3])) - 2
+    before, beyond_limit = downloads(world), len(held(world.nodes[3])) - 2
     for index in (3, 0) if is_author_gone else (3,):
         world.crash(index)
     world.run(400.0)
-    assert copies(world, range(14)) == {2} and downloads(world) - before == share > 0
+    assert copies(world, range(14)) == {2} and downloads(world) - before == beyond_limit > 0
 
 
 def test_author_that_wants_more_copies_causes_no_loop():

@@ -95,21 +95,21 @@ def largest(shape: Shape) -> Any:
     return True if shape.type is bool else 1.5
 
 
-def example(shape: Shape, place: int) -> Any:
-    """Return a fixed example value that differs for each field position `place`."""
+def example(shape: Shape, position: int) -> Any:
+    """Return a fixed example value that differs for each `position` of a field."""
     limits = shape.limits
     if isinstance(limits, Bytes):
         size = max(limits.min, limits.multiple, min(limits.max, 3) // limits.multiple * limits.multiple)
-        return bytes((place * 16 + n) % 256 for n in range(size))
+        return bytes((position * 16 + n) % 256 for n in range(size))
     if isinstance(limits, Text):
-        return f"text {place}"
+        return f"text {position}"
     if isinstance(limits, Whole):
-        return max(limits.min, min(limits.max, 1000 * place))
+        return max(limits.min, min(limits.max, 1000 * position))
     if isinstance(limits, Items):
-        return tuple(example(shape.parts[0], place + n) for n in range(min(2, limits.max)))
+        return tuple(example(shape.parts[0], position + n) for n in range(min(2, limits.max)))
     if shape.type is tuple:
-        return tuple(example(part, place + n) for n, part in enumerate(shape.parts))
-    return place % 2 == 1 if shape.type is bool else place / 2
+        return tuple(example(part, position + n) for n, part in enumerate(shape.parts))
+    return position % 2 == 1 if shape.type is bool else position / 2
 
 
 def example_of(message: type[Message]) -> Message:
@@ -404,8 +404,8 @@ def test_damaged_messages_only_ever_raise_peer_misbehaved(
     sent: Message, changes: list[tuple[int, int]], cut: int
 ) -> None:
     data = bytearray(encode(sent))
-    for place, byte in changes:
-        data[place % len(data)] = byte
+    for position, byte in changes:
+        data[position % len(data)] = byte
     harmless(bytes(data[: len(data) - cut]))
 
 

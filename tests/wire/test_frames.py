@@ -12,13 +12,13 @@ class Stream:
     """A byte stream that delivers `data` in pieces, cycling through the sizes in `cuts`."""
 
     def __init__(self, data: bytes, cuts: list[int]) -> None:
-        self.data, self.cuts, self.place, self.turn = data, cuts, 0, 0
+        self.data, self.cuts, self.offset, self.turn = data, cuts, 0, 0
 
     def recv_into(self, target: memoryview) -> int:
-        size = min(len(target), self.cuts[self.turn % len(self.cuts)], len(self.data) - self.place)
+        size = min(len(target), self.cuts[self.turn % len(self.cuts)], len(self.data) - self.offset)
         assert size > 0, "asked for more than was sent, or into no room"
-        target[:size] = self.data[self.place : self.place + size]
-        self.place += size
+        target[:size] = self.data[self.offset : self.offset + size]
+        self.offset += size
         self.turn += 1
         return size
 
@@ -45,7 +45,7 @@ def read_all(stream: Stream, count: int) -> list[tuple[bytes, bytes]]:
             body = bytes(buffer)
         out.append((head, body))
     assert reader.between_frames
-    assert stream.place == len(stream.data)
+    assert stream.offset == len(stream.data)
     return out
 
 

@@ -120,9 +120,9 @@ def test_a_long_packet_is_refused_unread() -> None:
 
 
 @given(st.integers(0, 10_000), st.integers(1, 255))
-def test_no_byte_of_a_packet_can_be_changed(place: int, change: int) -> None:
+def test_no_byte_of_a_packet_can_be_changed(position: int, change: int) -> None:
     packet = bytearray(sealer().seal(b"the message"))
-    packet[place % len(packet)] ^= change
+    packet[position % len(packet)] ^= change
     door = opener()
     refused(door, bytes(packet))
     assert not door._windows and not door._subkeys, "a stranger left something in our tables"

@@ -57,8 +57,8 @@ class Contents:
         key_hash, records = versions.key_hash, versions.records
         self._described[key_hash] = versions
         if records and KINDS[records[0].kind].live:
-            has_rival = any(one.sequence == records[0].sequence for one in records[1:])
-            self._kept[key_hash] = dict.fromkeys(records if has_rival else records[1:])
+            has_conflict = any(one.sequence == records[0].sequence for one in records[1:])
+            self._kept[key_hash] = dict.fromkeys(records if has_conflict else records[1:])
             self._kept_up_to[key_hash] = records[0]
         elif records:
             self._kept.pop(key_hash, None)  # The description of a file has all its versions.

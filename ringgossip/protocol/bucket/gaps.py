@@ -65,12 +65,12 @@ class Gaps:
         needed = [record for record in held if record.sequence > after or record == lacking]
         return min(needed, key=lambda record: record.sequence, default=None)
 
-    def _held_before(self, end: Record) -> Record | None:
+    def _held_before(self, newest: Record) -> Record | None:
         """Return the version that is still to be uploaded although this record has unlisted it, if any."""
-        record = self._saves.version(end.key.hash)
-        if record is None or end.sequence != record.sequence + 1:
+        record = self._saves.version(newest.key.hash)
+        if record is None or newest.sequence != record.sequence + 1:
             return None
-        if not (end.withdrawn and self._catalog.is_rotated_out(end)) or end.attrs.renamed:
+        if not (newest.withdrawn and self._catalog.is_rotated_out(newest)) or newest.attrs.renamed:
             return None  # It was not rotated away.
         is_missing = self._contents.sequence(record.key) < record.sequence
         return record if is_missing and self._inventory.holds(record) else None

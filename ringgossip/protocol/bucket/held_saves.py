@@ -1,11 +1,11 @@
 """The queue of the saves that are going up to the bucket.
 
 A bucket may be slower than the trainer. If each file sent its newest version, the bucket would never have one
-whole save. So the writer *holds* a save, under these rules:
+whole save. So the writer holds a save, under these rules:
 
 - It keeps those versions until they are stored, even if they are overwritten or rotated away meanwhile.
 - No later version of any of its files goes up before the hold ends. Then the writer skips to the newest save.
-- Its files may be divided into *turns*, of which each waits for the one before.
+- Its files may go up in turns, of which each waits for the one before.
 - A file that cannot be uploaded now leaves the hold, so that it never stops the others.
 
 `next_save.py` chooses what to hold of one machine, and `joint_steps.py` of a job on several.
@@ -110,8 +110,8 @@ class HeldSaves:
         if not self.is_missing(record):
             self._end_turn(self._hold_of[key_hash], record)
             return
-        has_begun_anew = record.sequence <= (self._catalog.get(record.key) or record).attrs.since
-        if has_begun_anew or not (record.withdrawn or self._inventory.holds(record)):
+        is_recreated = record.sequence <= (self._catalog.get(record.key) or record).attrs.since
+        if is_recreated or not (record.withdrawn or self._inventory.holds(record)):
             self.leave(key_hash)
 
     def leave(self, key_hash: bytes) -> None:

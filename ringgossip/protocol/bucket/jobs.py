@@ -1,8 +1,7 @@
 """The jobs that the core gives to the bucket's driver, and their results.
 
 The effect `UseBucket(ticket, job)` is answered by the input `bucket_done(ticket, result)`, where the result
-is the one that the job's docstring names, or `Failed`. Before that, a job may report `JobProgress` the same
-way.
+is the one that the job's docstring names, or `Failed`. `JobProgress` may arrive the same way before it.
 """
 
 from enum import Enum

@@ -4,7 +4,7 @@ No record names the files of the other machines (`content/steps.py`). If a slow 
 steps, a cluster that starts from it would take that for a smaller job, and resume from half a step. So the
 records of one job take these turns (see `held_saves.py`):
 
-1. the ends of its earlier steps, also of one that an outage or a restart has left in part;
+1. the tombstones of its earlier steps, also of one that an outage or a restart has left in part;
 2. the files of one step, whose copies are kept even if their names expire meanwhile;
 3. the files that were saved with that step, such as `latest`.
 
@@ -12,6 +12,7 @@ A step begins once this node has all of it, and the newest goes first.
 """
 
 from collections.abc import Callable, Iterator
+from itertools import filterfalse
 from typing import Final
 
 from ringgossip.content.order import is_mirrored, pattern_of
@@ -92,8 +93,8 @@ class JointSteps:
         ready = [step for step in steps if self._is_ready(step, now)]
         if not ready:
             return
-        if ends := list(self._tombstones(steps)):
-            groups = [ends]
+        if tombstones := list(self._tombstones(steps)):
+            groups = [tombstones]
         else:
             step = max(ready, key=lambda step: self._priority(step, now))
             groups = [self._sendable(step), list(self._saved_with(step))]
@@ -132,19 +133,19 @@ class JointSteps:
                     yield record
 
     def _tombstones(self, steps: list[Step]) -> Iterator[Record]:
-        """Yield the ends that the bucket lacks, and that need not wait for a successor."""
+        """Yield the tombstones that the bucket lacks, and that need not wait for a successor."""
         for step in steps:
-            ends = [end for end in step.ended if end.withdrawn and self._contents.sequence(end.key)]
-            if ends := list(filter(self._is_unsent, ends)):
-                is_remnant = self._is_remnant(step, ends[0], steps)
-                yield from (end for end in ends if is_remnant or not self._successors.are_missing(end))
+            stored = [one for one in step.ended if one.withdrawn and self._contents.sequence(one.key)]
+            if unsent := list(filter(self._is_unsent, stored)):
+                is_remnant = self._is_remnant(step, unsent[0], steps)
+                yield from unsent if is_remnant else filterfalse(self._successors.are_missing, unsent)
 
-    def _is_remnant(self, step: Step, end: Record, steps: list[Step]) -> bool:
+    def _is_remnant(self, step: Step, tombstone: Record, steps: list[Step]) -> bool:
         """Return whether the bucket has a part of a deleted step, and a whole one with more files."""
         if step.files or not all(map(self._holders.is_ours_to_write, step.ended)):
             return False  # The user has kept some of it, or another writer may be uploading the rest.
         has = self._successors.has_content
-        if self._steps.is_whole(end, has):
+        if self._steps.is_whole(tombstone, has):
             return False
         count = sum(map(has, step.ended))
         stored = ([*filter(has, other.files), *filter(has, other.ended)] for other in steps)

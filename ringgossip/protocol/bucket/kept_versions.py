@@ -86,8 +86,8 @@ class KeptVersions:
             self._fetched.discard(key_hash)
             self._missing.pop(key_hash, None)
             return []
-        has_rival = contents.sequence(newest.key) == newest.sequence and not contents.has(newest)
-        if not has_rival and not self._is_wanted(newest):
+        has_conflict = contents.sequence(newest.key) == newest.sequence and not contents.has(newest)
+        if not has_conflict and not self._is_wanted(newest):
             return []
         if not contents.is_source_of(newest.key):
             return []
@@ -97,12 +97,12 @@ class KeptVersions:
         if contents.sequence(newest.key) > known.sequence and descent(known, newest).may_lack_data:
             return self._describe(key_hash, now)  # The bucket may have kept another version since.
         kept = [record for record in contents.kept(key_hash) if record.sequence > newest.attrs.since]
-        rivals = [
+        conflicting = [
             record
             for record in dict.fromkeys((known, *kept))
             if record.sequence == newest.sequence and record != newest
         ]
-        return self._report_sequence_conflicts(rivals) + self._fetch(newest, [*rivals, *kept], now)
+        return self._report_sequence_conflicts(conflicting) + self._fetch(newest, [*conflicting, *kept], now)
 
     def _describe(self, key_hash: bytes, now: float) -> Out:
         if len(self._contents.describing) >= _DESCRIBING or self._discovery.first_read.is_loading():
@@ -128,14 +128,14 @@ class KeptVersions:
             return []  # The newest version goes first.
         return [effect for record in missing for effect in self._older_version_repair.fetch(record, now)]
 
-    def _report_sequence_conflicts(self, rivals: list[Record]) -> Out:
+    def _report_sequence_conflicts(self, conflicting: list[Record]) -> Out:
         """Show an author the versions that have the sequence of its own, so that it takes a higher one."""
-        origin = self._membership.peer_named(rivals[0].origin) if rivals else None
+        origin = self._membership.peer_named(conflicting[0].origin) if conflicting else None
         if origin is None or origin not in self._membership.alive():
             return []
         if origin == self._rules.me:
-            return [BucketRead((), tuple(rivals), ())]
-        return self._unsent.say(origin, Records(tuple(rival.packed for rival in rivals)))
+            return [BucketRead((), tuple(conflicting), ())]
+        return self._unsent.say(origin, Records(tuple(record.packed for record in conflicting)))
 
     def advance(self, now: float) -> Out:
         """Decide about the databases that are due."""
@@ -153,5 +153,5 @@ class KeptVersions:
 def _last_of_each_file(versions: list[Record]) -> list[Record]:
     """Return the versions whose next one is not a later state of the same file, the newest first."""
     ordered = sorted(versions, key=lambda record: -record.sequence)
-    ends = (record for later, record in pairwise(ordered) if not descent(record, later).is_same_file)
-    return [*ordered[:1], *ends]
+    last_states = (record for later, record in pairwise(ordered) if not descent(record, later).is_same_file)
+    return [*ordered[:1], *last_states]

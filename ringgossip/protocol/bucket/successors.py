@@ -3,9 +3,9 @@
 Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
 
-A mirror's end states what replaces it, and the bucket must have that save whole, with the shares of other
-machines (`content/steps.py`). The ends of 0.6.0 and of `newest` rules state nothing. They wait for a later
-name of their series, and for every other file that may be a part of the successor.
+A mirror's tombstone states what replaces it, and the bucket must have that save whole, with the parts of
+other machines (`content/steps.py`). The tombstones of 0.6.0 and of `newest` rules state nothing. They wait
+for a later name of their series, and for every other file that may be a part of the successor.
 
 Likewise a pointer must not get there before its target.
 """
@@ -32,7 +32,7 @@ _SLACK: Final = 1000  # changes of the catalog, beyond its size, until the index
 
 
 class Presence(Enum):
-    """Whether the bucket has what an end or a pointer waits for."""
+    """Whether the bucket has what a tombstone or a pointer waits for."""
 
     STORED = auto()
     AWAITED = auto()
@@ -40,7 +40,7 @@ class Presence(Enum):
 
 
 class Successors:
-    """Finds the ends and pointers that must wait."""
+    """Finds the tombstones and pointers that must wait."""
 
     def __init__(self, *, catalog: Catalog, contents: Contents, is_held: Callable[[Record], object]) -> None:
         self._is_held = is_held
@@ -58,34 +58,35 @@ class Successors:
         else:
             self._index.clear()
 
-    def are_missing(self, end: Record) -> bool:
+    def are_missing(self, record: Record) -> bool:
         """Return whether a record ends a name in favour of others, none of which the bucket has yet."""
         catalog = self._catalog
-        if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
-            end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
-        if end.withdrawn and end.attrs.partners:
-            return self._awaits_stated_successors(end)
-        if self._awaits_new_shards(end):
+        if is_bundle(record) and catalog.unlisted(record):  # Sidecars stay with their file.
+            record = catalog.get(record.key._replace(name=subject_of(record.name))) or record
+        if record.withdrawn and record.attrs.partners:
+            return self._awaits_stated_successors(record)
+        if self._awaits_new_shards(record):
             return True
-        is_renamed = catalog.is_renamed(end) or (end.attrs.renamed and catalog.is_rotated_out(end))
-        if not (is_renamed or catalog.is_rotated_out(end)):
+        is_renamed = catalog.is_renamed(record) or (record.attrs.renamed and catalog.is_rotated_out(record))
+        if not (is_renamed or catalog.is_rotated_out(record)):
             return False
-        if self._awaits(self._group(end.root if is_renamed else end.series), end, is_renamed=is_renamed):
+        group = self._group(record.root if is_renamed else record.series)
+        if self._awaits(group, record, is_renamed=is_renamed):
             return True
-        return end.withdrawn and not is_renamed and self._awaits_possible_successors(end)
+        return record.withdrawn and not is_renamed and self._awaits_possible_successors(record)
 
-    def _awaits_stated_successors(self, end: Record) -> bool:
-        """Follow what a mirror says replaces a name, from end to end, until the bucket has one whole save."""
+    def _awaits_stated_successors(self, tombstone: Record) -> bool:
+        """Follow a mirror's successors from tombstone to tombstone, until the bucket has one whole save."""
         visited = set()
-        while end.withdrawn and end not in visited:
-            visited.add(end)
-            successors = self._partners(end)
+        while tombstone.withdrawn and tombstone not in visited:
+            visited.add(tombstone)
+            successors = self._partners(tombstone)
             if self._has_save(successors):
                 return False
             ended = [file for file in successors if file.withdrawn]
             if not ended:
                 return True
-            end = ended[0]
+            tombstone = ended[0]
         return False
 
     def _partners(self, record: Record) -> list[Record]:
@@ -122,61 +123,61 @@ class Successors:
         newest = self._catalog.get(record.key._replace(name=name))
         return [] if newest is None or self._catalog.unlisted(newest) else [newest]
 
-    def _awaits_possible_successors(self, end: Record) -> bool:
+    def _awaits_possible_successors(self, ended: Record) -> bool:
         """A mirror of 0.6.0 may have replaced a name by any listed file, of any machine of its job."""
-        if _is_rotated(end):
+        if _is_rotated(ended):
             possible = self._group(_MIRRORED, with_tombstones=False)
         else:
-            own = self._group(end.origin, with_tombstones=False)
-            possible = (other for other in own if other.attrs.published_at < end.attrs.published_at)
-        listed = (other for other in possible if other.kind == end.kind and not self._catalog.unlisted(other))
+            own = self._group(ended.origin, with_tombstones=False)
+            possible = (other for other in own if other.attrs.published_at < ended.attrs.published_at)
+        listed = (file for file in possible if file.kind == ended.kind and not self._catalog.unlisted(file))
         return any(map(self._is_held, filterfalse(self.has_content, listed)))
 
-    def _awaits(self, others: Iterable[Record], end: Record, *, is_renamed: bool) -> bool:
+    def _awaits(self, others: Iterable[Record], ended: Record, *, is_renamed: bool) -> bool:
         """Return whether some of `others` replace a name, and the bucket has none of those."""
         is_awaited = False
         for other in others:
-            presence = self._as_successor(other, end, is_renamed=is_renamed)
-            if presence is Presence.STORED and not is_renamed and not self._has_with_its_step(other, end):
+            presence = self._as_successor(other, ended, is_renamed=is_renamed)
+            if presence is Presence.STORED and not is_renamed and not self._has_with_its_step(other, ended):
                 presence = Presence.NONE if self._catalog.unlisted(other) else Presence.AWAITED
             if presence is Presence.STORED:
                 return False
             is_awaited |= presence is Presence.AWAITED
         return is_awaited
 
-    def _has_with_its_step(self, other: Record, end: Record) -> bool:
+    def _has_with_its_step(self, other: Record, ended: Record) -> bool:
         """The file of another rank is of the same series too."""
         step = self._catalog.steps.of(other)
-        if step is not None and end.name.startswith(step.folder):
-            return other.origin == end.origin  # Then the steps are files, side by side.
+        if step is not None and ended.name.startswith(step.folder):
+            return other.origin == ended.origin  # Then the steps are files, side by side.
         return self._has_save([other])
 
-    def _awaits_new_shards(self, end: Record) -> bool:
+    def _awaits_new_shards(self, ended: Record) -> bool:
         """Return whether a model has expired for one in another number of files, which the bucket lacks."""
-        name = index_of(end.name) or f"{end.name}.index.json"
-        if not (end.attrs.expired and name.endswith(INDEXES)):
+        name = index_of(ended.name) or f"{ended.name}.index.json"
+        if not (ended.attrs.expired and name.endswith(INDEXES)):
             return False
         catalog = self._catalog
-        index = catalog.get(end.key._replace(name=name))
+        index = catalog.get(ended.key._replace(name=name))
         save = None if index is None else save_of(index)
         names = [name.removesuffix(".index.json"), name, *shard_names(name, save.shards if save else 0)]
-        files = filter(None, (catalog.get(end.key._replace(name=file)) for file in names))
+        files = filter(None, (catalog.get(ended.key._replace(name=file)) for file in names))
         return any(not (catalog.unlisted(file) or self._contents.has(file)) for file in files)
 
-    def _as_successor(self, other: Record, end: Record, *, is_renamed: bool) -> Presence:
+    def _as_successor(self, other: Record, ended: Record, *, is_renamed: bool) -> Presence:
         """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""
-        if other.kind != end.kind or is_bundle(other) or is_marker_for_data(other, end):
+        if other.kind != ended.kind or is_bundle(other) or is_marker_for_data(other, ended):
             return Presence.NONE
-        is_rotated = _is_rotated(end)
-        if is_rotated and not is_renamed and position(other)[0] < end.attrs.position:
+        is_rotated = _is_rotated(ended)
+        if is_rotated and not is_renamed and position(other)[0] < ended.attrs.position:
             return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
-        if lacks_parts(other.attrs.parts, of=end.attrs.parts):
+        if lacks_parts(other.attrs.parts, of=ended.attrs.parts):
             return Presence.NONE  # A killed save.
         if self._catalog.unlisted(other):
             # A bucket that never catches up has only expired names. The last one to expire stays.
-            stays = self.has_content(other) and self._expired_later(other, end)
+            stays = self.has_content(other) and self._expired_later(other, ended)
             return Presence.STORED if stays else Presence.NONE
-        is_own = other.origin == end.origin
+        is_own = other.origin == ended.origin
         if is_renamed:
             replaces = is_own
             is_stored = self._contents.has(other)
@@ -192,10 +193,10 @@ class Successors:
         last_version = newest.sequence - 1 if newest.withdrawn else newest.sequence
         return newest.attrs.since < self._contents.sequence(newest.key) <= last_version
 
-    def _expired_later(self, other: Record, end: Record) -> bool:
-        if other.origin != end.origin or not (end.withdrawn and other.withdrawn):
+    def _expired_later(self, other: Record, ended: Record) -> bool:
+        if other.origin != ended.origin or not (ended.withdrawn and other.withdrawn):
             return False
-        return other.attrs.published_at > end.attrs.published_at and self._catalog.is_rotated_out(other)
+        return other.attrs.published_at > ended.attrs.published_at and self._catalog.is_rotated_out(other)
 
     def target(self, pointer: Record) -> Presence:
         """Return whether the bucket has a pointer's target; `NONE` if there is none that it will get."""
@@ -238,8 +239,8 @@ def _distinct(key_hashes: Iterable[bytes]) -> Iterator[bytes]:
             yield key_hash
 
 
-def _is_rotated(end: Record) -> bool:
-    return end.series == mirror_series(end.kind, end.name)
+def _is_rotated(ended: Record) -> bool:
+    return ended.series == mirror_series(ended.kind, ended.name)
 
 
 def _labels(record: Record) -> tuple[int | bytes | str, ...]:

@@ -137,7 +137,7 @@ class Uploads:
             successors=self._successors,
             is_caught_up=is_caught_up,
         )
-        self._deferred: dict[bytes, bool] = {}  # key hash that `_awaits_another` -> whether it is an end
+        self._deferred: dict[bytes, bool] = {}  # key hash that `_awaits_another` -> whether it is a tombstone
         self._deadlines = Deadlines()
         self._ready: dict[tuple[str, Length], dict[bytes, None]] = {
             (kind, length): {} for kind in kinds_by_rank(context.rules.kinds) for length in Length
@@ -183,8 +183,8 @@ class Uploads:
         """Return the deferred artifacts to decide again after an upload. The others have their deadlines."""
         if not self._next_save.is_any_step_held():
             return list(self._deferred)
-        # An end waits for a whole step. Checking each after every file is cubic in the number of ranks.
-        return [key_hash for key_hash, is_end in self._deferred.items() if not is_end]
+        # A tombstone waits for a whole step. Checking each after every file is cubic in the number of ranks.
+        return [key_hash for key_hash, is_tombstone in self._deferred.items() if not is_tombstone]
 
     def hurry_if_ours(self, record: Record, now: float) -> bool:
         """Hurry a version if this node has yet to upload it, or may have to; return whether that is so."""
@@ -411,11 +411,11 @@ class Uploads:
         may_pull = pending.is_urgent or not self._placement.draining
         return self._pull(lacking, now) if writers[0] == self._me and may_pull else []
 
-    def _awaits_successors(self, end: Record) -> bool:
-        return self._saves.version(end.key.hash) != end and self._successors.are_missing(end)
+    def _awaits_successors(self, record: Record) -> bool:
+        return self._saves.version(record.key.hash) != record and self._successors.are_missing(record)
 
     def _awaits_another(self, lacking: Record, uploadable: Record | None, writers: list[PeerId]) -> bool:
-        """Return whether an end waits for its successor, a pointer for its target, or a file for a save."""
+        """Return whether a tombstone awaits its successor, a pointer its target, or a file a save."""
         if lacking.withdrawn:
             return self._me in writers and self._awaits_successors(lacking)
         return uploadable is None and self._versions.visible(lacking.key) == lacking
@@ -592,7 +592,7 @@ class Uploads:
         return any(self._ready.values()) and self._access.writing.is_advertised
 
     def is_ending(self) -> bool:
-        """Return whether we are uploading ends, or are about to. Those that wait or fail do not count."""
+        """Return whether we upload tombstones, or are about to. Those that wait or fail do not count."""
         for key_hash, pending in self._pending.items():
             newest = self._catalog.in_memory(key_hash)
             is_held_up = key_hash in self._deferred or self._saves.is_waiting(key_hash)

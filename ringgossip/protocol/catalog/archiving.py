@@ -8,7 +8,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import NEVER, ArchiveRecords, Out
 
-_DELAY: Final = 10.0  # seconds in which the work that follows an end finds its record in memory
+_DELAY: Final = 10.0  # seconds in which the work that follows an unlisting finds the record in memory
 _RETRY: Final = 60.0  # seconds after a failed write
 _BATCH: Final = 1000  # records per transaction; a full batch does not wait
 

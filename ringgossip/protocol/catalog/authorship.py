@@ -1,11 +1,11 @@
 """Publish our own artifacts: assign the sequence and stamp, sign, and persist.
 
-The *sequence* orders one author's versions of a name, and the *stamp* orders those of different authors. A
+The sequence orders one author's versions of a name, and the *stamp* orders those of different authors. A
 record is persisted before it is announced, so a crash cannot give one sequence to two contents. Every record
 takes the next sequence. Withdrawals and amendments also reach the artifact's sidecars.
 
-A *leftover* is a file that the first scan of a shared folder found, and that is older than the current
-version, or than the source of our own newest one: say, a model from a rented machine's image.
+The first scan of a shared folder may find a leftover: say, a model from a rented machine's image. A file that
+is older than the source of our own newest version counts as one too.
 
     what is to be published                            decision                            where
     anything from a new data folder, which may have    wait for one catalog exchange, or   publish
@@ -21,14 +21,14 @@ version, or than the source of our own newest one: say, a model from a rented ma
 Records that arrive later may show that such a decision lacked knowledge. A data folder that was restored from
 a backup treats each record that it never wrote like one of an earlier data folder.
 
-    what turns up                                      decision                            where
-    a higher sequence of an earlier data folder        publish ours again, above it        met
-    the same, but ours is only from the backup         let it stand                        _is_from_backup
-    our own earlier end of a file of the first scan    it stays ended, unless a user has   _had_ended
-                                                         published or pinned it since
-    other content under a sequence that we have used   sign above it                       tied
-    another author's version, after we signed blindly  correct our stamp, up or down       judge_again
-    a later save by a node that had not heard of ours  give ours stamp 0                   rival_admitted
+    what turns up                                    decision                       where
+    a higher sequence of an earlier data folder      publish ours again, above it   on_own_record_received
+    the same, but ours is only from the backup       let it stand                   _is_from_backup
+    we had ended a file of the first scan earlier    it stays ended, unless a user  _had_ended
+                                                       published or pinned it since
+    other content under a sequence that we used      sign above it                  on_sequence_conflict
+    another author's version, after a blind stamp    correct our stamp, up or down  judge_again
+    a later save by a node unaware of ours           give ours stamp 0              on_other_authors_record
 """
 
 from collections import deque
@@ -180,16 +180,16 @@ class Authorship:
         """Sign that our newest version is pinned, or no longer is.
 
         A version that only its pin has kept expires at once, so the bucket never stores the amendment. A
-        cluster that starts from the bucket would keep it pinned forever. So we also sign its end.
+        cluster that starts from the bucket would keep it pinned forever. So we also sign its tombstone.
         """
         attrs = record.attrs._replace(pinned=pinned)
         is_by_count = self._catalog.cutoffs.ends_by_count(record, attrs)
         is_due = is_by_count or 0 < attrs.expires_at <= self._catalog.expired_until
-        ends = is_due and not (self._catalog.unlisted(record) or self.is_busy(record.key))
+        must_end = is_due and not (self._catalog.unlisted(record) or self.is_busy(record.key))
         out = self.amend(ticket, record, attrs, now)
-        if ends:
-            end = VersionAttributes(expired=True, series=record.series if is_by_count else 0)
-            out += self.withdraw(REPUBLICATION, record.key, now, end)
+        if must_end:
+            expiry = VersionAttributes(expired=True, series=record.series if is_by_count else 0)
+            out += self.withdraw(REPUBLICATION, record.key, now, expiry)
         return out
 
     def mark_renamed(self, record: Record, now: float) -> Out:
@@ -278,10 +278,10 @@ class Authorship:
         """Return whether any record is being written."""
         return bool(self._queues)
 
-    def withdraw(self, ticket: int, key: ArtifactKey, now: float, end: VersionAttributes = NO_ATTRS) -> Out:
+    def withdraw(self, ticket: int, key: ArtifactKey, now: float, attrs: VersionAttributes = NO_ATTRS) -> Out:
         """Publish a withdrawal of one of our artifacts. A later publication starts a new history.
 
-        With `end.expired`, holders also remove their replicas. With `end.renamed`, the history goes on.
+        With `attrs.expired`, holders also remove their replicas. With `attrs.renamed`, the history goes on.
         """
         known = self._catalog.get(key)
         if key.origin != self._signer.certificate.name:
@@ -291,26 +291,26 @@ class Authorship:
             return [PublishRefused(ticket, f"nobody has published {key.text}: see `ringgossip artifacts`")]
         draft = Draft(
             ticket, key.kind, key.name, known.size, known.chunk_size, known.root, known.metadata,
-            withdrawn=True, attrs=end,
+            withdrawn=True, attrs=attrs,
         )  # fmt: skip
         # The sidecars go first: after a crash in between, the caller withdraws the artifact again.
         bundle = self._bundle_of(key)
-        out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, end)
+        out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, attrs)
         return out + self.publish(draft, now)
 
     def cut_off(self, record: Record, now: float, *, keeps_history: bool = False) -> Out:
-        """End another author's mirrored version, by an ended record of ours under its name."""
+        """End another author's mirrored version, by a tombstone of ours under its name."""
         key = record.key._replace(origin=self._signer.certificate.name)
         known = self._catalog.get(key)
         if self.is_busy(key) or (known is not None and not self._catalog.unlisted(known)):
             return []
         last = max(part.attrs.published_at for part in (record, self._bundle_of(record.key) or record))
-        end = VersionAttributes(
+        attrs = VersionAttributes(
             expired=True, series=record.series, cutoff=last + 1, history_from=int(keeps_history)
         )
         stamp = LEFTOVER_STAMP if known is None else known.stamp  # It must not hide an author that returns.
-        draft = replace(draft_of(REPUBLICATION, record), withdrawn=True, attrs=end, forced=True, stamp=stamp)
-        return self.publish(draft, now)
+        draft = draft_of(REPUBLICATION, record)
+        return self.publish(replace(draft, withdrawn=True, attrs=attrs, forced=True, stamp=stamp), now)
 
     def end_older(self, ticket: int, key: ArtifactKey, up_to: int, now: float) -> Out:
         """Withdraw the older versions of one of our artifacts, up to this sequence. The newest stays."""
@@ -395,10 +395,10 @@ class Authorship:
         if draft.is_undated and self.is_unaware_of_catalog and certificate.grant is not None:
             reason = "it may be an old copy, so it waits until this node knows the cluster's models"
             return PublishRefused(draft.ticket, reason, again=True)
-        rival = self._top(key.kind, key.name) if draft.is_undated and stamp != LEFTOVER_STAMP else None
-        if rival is not None and rival.origin != key.origin and rival.root != draft.root:
+        displaced = self._top(key.kind, key.name) if draft.is_undated and stamp != LEFTOVER_STAMP else None
+        if displaced is not None and displaced.origin != key.origin and displaced.root != draft.root:
             reason = (
-                f"it may be an old copy with a new file time, and would replace {rival.key.text}; "
+                f"it may be an old copy with a new file time, and would replace {displaced.key.text}; "
                 "if it is newer, touch it (in a folder, its files)"
             )
             return PublishRefused(draft.ticket, reason)
@@ -482,14 +482,13 @@ class Authorship:
     def _stamp(self, key: ArtifactKey, draft: Draft, known: Record | None) -> int:
         if draft.stamp is not None:
             return draft.stamp
-        if known is not None and (
-            draft.amends or draft.restores or draft.attrs.expired or draft.attrs.renamed
-        ):
+        only_changes_terms = draft.amends or draft.restores or draft.attrs.expired or draft.attrs.renamed
+        if known is not None and only_changes_terms:
             return known.stamp  # These never change whose version counts.
-        rival = self._top(key.kind, key.name) if draft.attrs.preexisting else None
-        if rival is not None and rival.origin != key.origin:
-            is_copy = draft.is_undated and (rival.root, rival.metadata) == (draft.root, dict(draft.metadata))
-            if is_copy or is_leftover(draft.attrs, rival):
+        top = self._top(key.kind, key.name) if draft.attrs.preexisting else None
+        if top is not None and top.origin != key.origin:
+            is_copy = draft.is_undated and (top.root, top.metadata) == (draft.root, dict(draft.metadata))
+            if is_copy or is_leftover(draft.attrs, top):
                 return LEFTOVER_STAMP
         return self._catalog.stamp_after(key.kind, key.name)
 
@@ -497,11 +496,10 @@ class Authorship:
         """Return the record that a publication of this name would displace, ignoring the origin `but`."""
         if KINDS[kind].live:
             return None
-        for rival in self._catalog.by_precedence(kind, name):
-            if rival.origin != but and (
-                not self._catalog.unlisted(rival) or self._catalog.hides_older(rival)
-            ):
-                return rival
+        for record in self._catalog.by_precedence(kind, name):
+            may_count = not self._catalog.unlisted(record) or self._catalog.hides_older(record)
+            if record.origin != but and may_count:
+                return record
         return None
 
     def _is_own_leftover(self, known: Record, draft: Draft) -> bool:
@@ -540,15 +538,16 @@ class Authorship:
         is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         return is_equal and known.store == self._store and self._inventory.holds(known)
 
-    def _stays_ended(self, end: Record, draft: Draft) -> bool:
+    def _stays_ended(self, ended: Record, draft: Draft) -> bool:
         """Return whether a draft is only the file whose name we have ended, found again."""
-        if draft.revive or end.root != draft.root:
+        if draft.revive or ended.root != draft.root:
             return False
-        if KINDS[end.kind].has_games and end.withdrawn and end.attrs.renamed and end.store == self._store:
+        is_own_rename = ended.withdrawn and ended.attrs.renamed and ended.store == self._store
+        if KINDS[ended.kind].has_games and is_own_rename:
             return False  # The file has its old name again, and the other one is about to end.
-        if draft.attrs.preexisting and self._is_detached(end):
+        if draft.attrs.preexisting and self._is_detached(ended):
             return True  # It came with a new machine's image.
-        is_by_mirror = end.attrs.expired or (is_mirrored(end) and self._catalog.cutoffs.is_cut_off(end))
+        is_by_mirror = ended.attrs.expired or (is_mirrored(ended) and self._catalog.cutoffs.is_cut_off(ended))
         is_back_in_mirror = is_by_mirror and draft.attrs.series == mirror_series(draft.kind, draft.name)
         return not is_back_in_mirror
 
@@ -562,7 +561,7 @@ class Authorship:
             and not draft.attrs.preexisting
             and (self.is_unaware_of_catalog or not is_live)
         ):
-            # Sign that it is deliberate now: an earlier end of it may turn up, or a reader have a newer file.
+            # Sign that it is deliberate now: an earlier tombstone may turn up, or a reader have a newer file.
             return True
         return known.attrs.versions != draft.attrs.versions or known.attrs.lifetime != draft.attrs.lifetime
 
@@ -629,23 +628,20 @@ class Authorship:
         ours = self._catalog.get(lost.key) if lost.store == self._store else None
         return ours is not None and descent(lost, ours) is Descent.FORKED
 
-    def on_sequence_conflict(self, rival: Record, now: float) -> Out:
+    def on_sequence_conflict(self, lost: Record, now: float) -> Out:
         """Sign above a record of ours that this store never wrote, and that it has tied with or passed."""
-        ours = self._catalog.get(rival.key)
+        ours = self._catalog.get(lost.key)
         if ours is None or ours.store != self._store or self.is_busy(ours.key):
             return []
-        if rival.signer == ours.signer and self._had_ended(ours, rival):
-            series = rival.series if self._catalog.is_rotated_out(rival) else 0
-            end = VersionAttributes(
-                expired=self._catalog.unlisted(rival) is Unlisted.EXPIRED, renamed=rival.attrs.renamed
-            )
-            return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
-        if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
+        if lost.signer == ours.signer and self._had_ended(ours, lost):
+            series = lost.series if self._catalog.is_rotated_out(lost) else 0
+            is_expired = self._catalog.unlisted(lost) is Unlisted.EXPIRED
+            attrs = VersionAttributes(expired=is_expired, renamed=lost.attrs.renamed, series=series)
+            return self.withdraw(REPUBLICATION, ours.key, now, attrs)
+        if lost.withdrawn or ours.withdrawn or lost.root == ours.root:
             return []
-        if not KINDS[ours.kind].live and (
-            is_leftover(ours.attrs, rival) or self._is_from_backup(ours, rival)
-        ):
-            return self.publish(rollback_draft(REPUBLICATION, rival, rival, ours, self._wall(now)), now)
+        if not KINDS[ours.kind].live and (is_leftover(ours.attrs, lost) or self._is_from_backup(ours, lost)):
+            return self.publish(rollback_draft(REPUBLICATION, lost, lost, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), recreated=True, forced=True, stamp=ours.stamp)
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 
@@ -660,32 +656,32 @@ class Authorship:
         records = filter(None, map(self._catalog.get, blind))
         return [effect for ours in records for effect in self._judged(ours, now)]
 
-    def on_other_authors_record(self, rival: Record, before: Record | None, now: float) -> Out:
+    def on_other_authors_record(self, theirs: Record, before: Record | None, now: float) -> Out:
         """Judge our leftover of this name again: our first exchange may have been with another newcomer."""
-        ours = self._catalog.get(rival.key._replace(origin=self._signer.certificate.name))
+        ours = self._catalog.get(theirs.key._replace(origin=self._signer.certificate.name))
         if ours is None:
             return []
-        is_news = before is None or publication_of(before) != publication_of(rival)
-        if is_news and self._outranks_later_save(ours, rival, now):
+        is_news = before is None or publication_of(before) != publication_of(theirs)
+        if is_news and self._outranks_later_save(ours, theirs, now):
             return self.publish(
                 replace(draft_of(REPUBLICATION, ours), forced=True, stamp=LEFTOVER_STAMP), now
             )
         return self._judged(ours, now) if ours.attrs.preexisting else []
 
-    def _outranks_later_save(self, ours: Record, rival: Record, now: float) -> bool:
+    def _outranks_later_save(self, ours: Record, theirs: Record, now: float) -> bool:
         """Return whether ours counts only because we saved more often while we were cut off."""
-        if not is_older(rival, ours) or rival.stamp == LEFTOVER_STAMP:
+        if not is_older(theirs, ours) or theirs.stamp == LEFTOVER_STAMP:
             return False
-        if self._catalog.unlisted(ours) or self._catalog.unlisted(rival) or self.is_busy(ours.key):
+        if self._catalog.unlisted(ours) or self._catalog.unlisted(theirs) or self.is_busy(ours.key):
             return False
-        if rival != self._top(ours.kind, ours.name, but=ours.origin):
+        if theirs != self._top(ours.kind, ours.name, but=ours.origin):
             return False  # Giving way would uncover a third version.
-        return is_clearly_later(rival, ours, self._wall(now)) and self._inventory.holds(ours)
+        return is_clearly_later(theirs, ours, self._wall(now)) and self._inventory.holds(ours)
 
     def _judged(self, ours: Record, now: float) -> Out:
-        rival = self._top(ours.kind, ours.name, but=ours.origin)
+        theirs = self._top(ours.kind, ours.name, but=ours.origin)
         if (
-            rival is None
+            theirs is None
             or self.is_busy(ours.key)
             or self._catalog.unlisted(ours)
             or not self._inventory.holds(ours)
@@ -693,12 +689,12 @@ class Authorship:
             return []
         draft = replace(draft_of(REPUBLICATION, ours), forced=True)
         attrs = ours.attrs
-        if rival.withdrawn and rival.attrs.published_at > attrs.published_at:
-            return []  # It has the time of its end, which says nothing about the age of its file.
-        if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(attrs, rival):
+        if theirs.withdrawn and theirs.attrs.published_at > attrs.published_at:
+            return []  # It has the time of its withdrawal, which says nothing about the age of its file.
+        if is_older(theirs, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(attrs, theirs):
             return self.publish(replace(draft, stamp=LEFTOVER_STAMP), now)
-        is_later = not attrs.preexisting and attrs.published_at > rival.attrs.published_at
-        return self.publish(draft, now) if is_later and is_older(ours, rival) else []
+        is_later = not attrs.preexisting and attrs.published_at > theirs.attrs.published_at
+        return self.publish(draft, now) if is_later and is_older(ours, theirs) else []
 
     def exchange_completed(self, now: float) -> Out:
         """Release held publications: after one catalog exchange we have seen our own history."""

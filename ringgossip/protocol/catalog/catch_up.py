@@ -1,7 +1,7 @@
 """When a node that began with an empty catalog knows what exists.
 
-Two such *newcomers* agree at once, which proves nothing. So each advertises that it is one, and a comparison
-of catalogs counts only in these cases:
+Two such newcomers agree at once, which proves nothing. So each advertises that it is one, and a comparison of
+catalogs counts only in these cases:
 
 | case | reason |
 |---|---|

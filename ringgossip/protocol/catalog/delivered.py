@@ -86,9 +86,8 @@ class DeliveredPath(NamedTuple):
         self, record: Record, content: Content, signature: Signature | None
     ) -> "DeliveredPath":
         """Return the path's entry once `record` is there."""
-        after = DeliveredPath.of(record)._replace(
-            contents=(content,), signature=signature, run_due=self.run_due
-        )
+        after = DeliveredPath.of(record)
+        after = after._replace(contents=(content,), signature=signature, run_due=self.run_due)
         taken = tuple(mark for mark in self.taken if mark != taken_mark(record))
         return after._replace(taken=taken, prefixes=self.prefixes if after.root == self.root else ())
 

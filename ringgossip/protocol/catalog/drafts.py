@@ -1,7 +1,7 @@
 """What a new record of ours takes from the one before it: terms, times, and a database's epoch.
 
-An epoch is the run of versions that continue one database. A database that is recreated under its old name
-starts a new one, so that holders keep the last version of the earlier epoch (`content/descent.py`).
+A database that is recreated under its old name starts a new epoch, so that holders keep the last version of
+the earlier epoch (`content/descent.py`).
 """
 
 from dataclasses import replace
@@ -60,7 +60,7 @@ def following(known: Record, draft: Draft, unlisted: Unlisted, *, is_ended_by_mi
 
 
 def _with_history(known: Record, attrs: VersionAttributes, has_ended: bool) -> VersionAttributes:
-    """Carry on what every record of a name repeats: its last end, its author's runs, its series' cutoff."""
+    """Carry on what every record of a name repeats: when it last ended, its author's runs, its cutoff."""
     before = known.attrs
     attrs = attrs._replace(
         since=known.sequence if has_ended else before.since,
@@ -75,7 +75,7 @@ def _with_history(known: Record, attrs: VersionAttributes, has_ended: bool) -> V
 
 
 def _history_from(known: Record, has_ended: bool) -> int:
-    """A script clears its folder by mistake, and saves the same names again: the history spans that end."""
+    """A script clears its folder by mistake, and saves the same names again: the history spans that gap."""
     is_ended_by_mirror = known.withdrawn and (known.attrs.history_from or known.attrs.undoable)
     if has_ended and not is_ended_by_mirror:
         return known.sequence + 1
@@ -167,11 +167,11 @@ def has_earlier_epoch(record: Record) -> bool:
     return "+" in str(record.metadata[EPOCH]) if record.is_jsonl else EPOCH in record.metadata
 
 
-def is_leftover(attrs: VersionAttributes, rival: Record) -> bool:
-    """Return whether a file with these times was found at startup, and must not displace `rival`."""
+def is_leftover(attrs: VersionAttributes, current: Record) -> bool:
+    """Return whether a file with these times was found at startup, and must not displace `current`."""
     if not attrs.preexisting:
         return False
-    theirs = rival.attrs
+    theirs = current.attrs
     if attrs.modified_ns // 10**6 > attrs.published_at + 1000 * MAX_SKEW:
         return True  # Its time is in the future, and so says nothing about its age.
     if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
@@ -225,10 +225,10 @@ def has_gone_back(draft: Draft, known: Record) -> bool:
     return draft.attrs.modified_ns < min(known.attrs.modified_ns, 10**6 * known.attrs.published_at)
 
 
-def is_clearly_later(rival: Record, ours: Record, wall: float) -> bool:
-    """Return whether the clocks say that `rival` is the later of two versions that no stamp relates."""
-    if not ours.attrs.published_at or is_leftover(rival.attrs, ours):
+def is_clearly_later(other: Record, ours: Record, wall: float) -> bool:
+    """Return whether the clocks say that `other` is the later of two versions that no stamp relates."""
+    if not ours.attrs.published_at or is_leftover(other.attrs, ours):
         return False
     # A pin publishes an expired file again, which is no new save.
-    theirs = rival.attrs.saved_at if rival.attrs.pinned and rival.attrs.since else rival.attrs.published_at
+    theirs = other.attrs.saved_at if other.attrs.pinned and other.attrs.since else other.attrs.published_at
     return ours.attrs.published_at + _CLOCK_DOUBT < theirs <= 1000 * wall + _CLOCK_DOUBT

@@ -111,9 +111,8 @@ class RetentionRules:
         """Return whether a lifetime came from a rule. Records before 0.5.0 do not say, so compare it."""
         if attrs.lifetime_from or not attrs.lifetime:
             return attrs.lifetime_from == FROM_RULE
-        rules = (
-            rule for rule in self._first_rules if (rule.kind, rule.seconds) == (key.kind, attrs.lifetime)
-        )
+        terms = (key.kind, attrs.lifetime)
+        rules = (rule for rule in self._first_rules if (rule.kind, rule.seconds) == terms)
         return subject_of(key.name) == key.name and any(
             fits(key.name.removesuffix("/"), rule.match) for rule in rules
         )
@@ -142,24 +141,19 @@ class RetentionRules:
         """Return a new version with our rules applied; terms that the publisher gave take precedence."""
         key = ArtifactKey(draft.kind, self._name, draft.name)
         is_given = draft.attrs.lifetime and not draft.attrs.lifetime_from
-        attrs = self._terms(
-            key, draft.attrs._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.attrs
-        )
+        attrs = draft.attrs._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.attrs
+        attrs = self._terms(key, attrs)
         rule = self._counting(key.kind, key.name)
         if rule is not None and attrs.series in (0, mirror_series(key.kind, key.name)):
             attrs = attrs._replace(series=_series_of(rule))
         if not attrs.position and subject_of(key.name) == key.name:
             attrs = attrs._replace(position=self._positions.assign(draft, attrs))
-        subject = self._catalog.get(key._replace(name=subject_of(key.name)))
+        subject_key = key._replace(name=subject_of(key.name))
+        subject = self._catalog.get(subject_key)
         # A name that a folder has shared keeps its history, also if a command publishes the next version.
-        is_shared = (
-            attrs.undoable or attrs.history_from or (subject is not None and subject.attrs.history_from)
-        )
-        attrs = attrs._replace(
-            history_from=int(
-                bool(is_shared) and self._allows_history(key._replace(name=subject_of(key.name)), attrs)
-            )
-        )
+        subject_has_history = subject is not None and subject.attrs.history_from
+        is_shared = bool(attrs.undoable or attrs.history_from or subject_has_history)
+        attrs = attrs._replace(history_from=int(is_shared and self._allows_history(subject_key, attrs)))
         if subject is None or subject.key == key:
             attrs = attrs._replace(undoable=attrs.undoable and self._allows_undo(key, attrs))
         elif subject.series:
@@ -227,12 +221,12 @@ class RetentionRules:
             checkpoints = _checkpoints(rule, records)
             staying, beyond = self._split(_counted(checkpoints), count)
             named = self._named(rule)
-            plan.expiring.update(_ends(rule, beyond, named))
+            plan.expiring.update(_expiring(rule, beyond, named))
             if len(staying) >= count:
                 kept = (
                     record for record in listed if record.key not in plan.expiring and _fits(rule, record)
                 )
-                plan.expiring.update(_ends(rule, _outdated_markers(checkpoints, staying, kept), named))
+                plan.expiring.update(_expiring(rule, _outdated_markers(checkpoints, staying, kept), named))
             if len(staying) > count:
                 plan.stuck.append(rule)
             if (found := self._cutoff(rule, staying, count)) is not None:
@@ -252,8 +246,8 @@ class RetentionRules:
             if self._authorship.is_busy(record.key):
                 continue  # A newer version is being persisted, and is evaluated separately.
             if record.key in plan.expiring:
-                end = VersionAttributes(expired=True, series=plan.expiring[record.key])
-                out += self._authorship.withdraw(REPUBLICATION, record.key, now, end)
+                expiry = VersionAttributes(expired=True, series=plan.expiring[record.key])
+                out += self._authorship.withdraw(REPUBLICATION, record.key, now, expiry)
             else:
                 at = max(1, position(record)[0]) if attrs.newest else attrs.position
                 out += self._authorship.amend(REPUBLICATION, record, attrs._replace(position=at), now)
@@ -262,18 +256,19 @@ class RetentionRules:
                 break
         return out
 
-    def expire(self, record: Record, end: VersionAttributes, now: float) -> Out:
+    def expire(self, record: Record, attrs: VersionAttributes, now: float) -> Out:
         """End a name for a mirror, which asks again for as long as the name is listed."""
         is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
         if not (is_current and self.knows_own_records(now)):
             return []
-        is_by_mirror = bool(end.series) or end.renamed  # The command `expire` gives no series.
+        is_by_mirror = bool(attrs.series) or attrs.renamed  # The command `expire` gives no series.
         if record.origin != self._name:
             return self._authorship.cut_off(record, now, keeps_history=is_by_mirror)
-        is_guess = is_by_mirror and not end.renamed
-        end = end._replace(history_from=int(is_by_mirror and self._allows_history(record.key, record.attrs)))
-        end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.attrs))
-        return self._authorship.withdraw(REPUBLICATION, record.key, now, end)
+        is_guess = is_by_mirror and not attrs.renamed
+        has_history = is_by_mirror and self._allows_history(record.key, record.attrs)
+        is_undoable = is_guess and self._allows_undo(record.key, record.attrs)
+        attrs = attrs._replace(history_from=int(has_history), undoable=is_undoable)
+        return self._authorship.withdraw(REPUBLICATION, record.key, now, attrs)
 
     def knows_own_records(self, now: float) -> bool:
         """After a restore, our records are outdated until the first exchange."""
@@ -420,7 +415,7 @@ def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
     return sorted(found.values(), key=_position, reverse=True)
 
 
-def _ends(rule: RetentionRule, checkpoints: list[_Files], named: set[str]) -> dict[ArtifactKey, int]:
+def _expiring(rule: RetentionRule, checkpoints: list[_Files], named: set[str]) -> dict[ArtifactKey, int]:
     """Return the entries of `_Plan.expiring` for those of these checkpoints that no pointer names."""
     unnamed = (files for files in checkpoints if not _is_named(files, named))
     return dict.fromkeys((record.key for files in unnamed for record in files), _series_of(rule))

@@ -8,9 +8,8 @@ The same holds for a new save on a machine that has started without the newest m
 from an older one, or from nothing.
 
 The author cannot always notice that: its job may save before the first scan, and a restored data folder does
-not know what it has lost. So the saves of a name between two starts form a *run*
-(`VersionAttributes.resumed_at`), and holders keep the last version of the latest runs for a week, without a
-warning.
+not know what it has lost. So each start begins a *run* of saves (`VersionAttributes.resumed_at`). Holders
+silently keep the last version of the latest runs for a week.
 """
 
 from dataclasses import replace
@@ -79,8 +78,8 @@ def may_begin_run(known: Record | None, draft: Draft) -> bool:
 def last_versions_of_runs(versions: list[Record]) -> list[Record]:
     """Return the last version of each earlier run that is still to be kept. Both lists are newest first."""
     now = versions[0].attrs.published_at
-    ends = [next(run) for _, run in groupby(versions, key=lambda record: record.attrs.resumed_at)]
-    return [end for later, end in pairwise(ends) if now < later.attrs.resumed_at + _WEEK][:_MAX_RUNS]
+    lasts = [next(run) for _, run in groupby(versions, key=lambda record: record.attrs.resumed_at)]
+    return [last for later, last in pairwise(lasts) if now < later.attrs.resumed_at + _WEEK][:_MAX_RUNS]
 
 
 def warning(record: Record, wall: float) -> Problem | None:

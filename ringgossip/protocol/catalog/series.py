@@ -40,8 +40,8 @@ class Series:
             return []
         if is_mirrored(record):
             names = (record.name, bundle_key(record.key).name)
-            rivals = (rival for name in names for rival in self._catalog.by_precedence(record.kind, name))
-            return [Expired(rival) for rival in rivals if self._catalog.cutoffs.is_cut_off(rival)]
+            named = (other for name in names for other in self._catalog.by_precedence(record.kind, name))
+            return [Expired(other) for other in named if self._catalog.cutoffs.is_cut_off(other)]
         ended = [
             member
             for member in self._known(record.kind, record.series)

@@ -126,10 +126,8 @@ class Choice:
     def listed(self, slot: Slot) -> list[Record]:
         """Return those of `records` that may count. A file hides a folder of its name."""
         if not slot.origin:
-            listed_by_precedence = self._catalog.listed_by_precedence
-            return listed_by_precedence(slot.kind, slot.name) or listed_by_precedence(
-                slot.kind, f"{slot.name}/"
-            )
+            listed_of = self._catalog.listed_by_precedence
+            return listed_of(slot.kind, slot.name) or listed_of(slot.kind, f"{slot.name}/")
         return [record for record in self.records(slot) if not self._catalog.unlisted(record)][:1]
 
     def winning_version(self, listed: list[Record]) -> Record | None:
@@ -153,12 +151,11 @@ class Choice:
 
     def obtainable(self, slot: Slot, *, across_tombstones: bool = False) -> list[tuple[Record, list[PeerId]]]:
         """Return the versions that living members hold, the latest first, each with those members."""
+        available_versions = self._older_versions.available_versions
         found = [
             version
             for newest in self.records(slot)
-            for version in self._older_versions.available_versions(
-                newest.key, across_tombstones=across_tombstones
-            )
+            for version in available_versions(newest.key, across_tombstones=across_tombstones)
         ]
         return sorted(found, key=lambda version: precedence(version[0]))
 
@@ -178,13 +175,13 @@ class Choice:
         self, slot: Slot, delivered: DeliveredPath | None, now: float, all_here: bool
     ) -> list[Record]:
         """Return the versions that may get the path. With `all_here`, as if this node had every replica."""
-        listed = [rival for rival in self.versions_by_author(slot) if not _is_prefix(rival, delivered)]
-        listed = [rival for rival in listed if not self._is_skipped(rival)] or listed
+        listed = [record for record in self.versions_by_author(slot) if not _is_prefix(record, delivered)]
+        listed = [record for record in listed if not self._is_skipped(record)] or listed
         is_contested = len(listed) > 1 and KINDS[slot.kind].live
         return self._first_living(listed, delivered, now, all_here) if is_contested else listed
 
     def _is_skipped(self, record: Record) -> bool:
-        """A lone node does not download what its own clock calls expired, so no rival may wait for that."""
+        """A lone node does not download what its own clock calls expired, so no version may wait for that."""
         return self._rules.has_unconfirmed_expiry(record) and self.readable(record) is None
 
     def awaited(self, slot: Slot, delivered: DeliveredPath | None, now: float) -> Record | None:
@@ -246,9 +243,9 @@ class Choice:
         """Return the authors whose data is missing because `shown` has their path."""
         if slot.kind == "models":  # A later model is meant to replace an earlier one.
             return []
-        rivals = self.versions_by_author(slot)
-        roots = [rival.root for rival in rivals if rival.key == shown]
-        others = (rival.origin for rival in rivals if roots and rival.root not in roots)
+        versions = self.versions_by_author(slot)
+        roots = [version.root for version in versions if version.key == shown]
+        others = (version.origin for version in versions if roots and version.root not in roots)
         # A successor may take over any other file, but its games do not replace those of a node that is gone.
         return sorted(
             author for author in others if KINDS[slot.kind].has_games or self.is_living(author, now)
@@ -294,9 +291,9 @@ class Choice:
             return None
         if local is None or slot.origin:
             return local
-        # Only one name's stamps are comparable: the end of the file `best` must not hide the folder `best/`.
-        rivals = self._catalog.by_precedence(local.kind, local.name)
-        later = (rival for rival in rivals if rival.key != local.key and is_older(local, rival))
+        # Only one name's stamps are comparable: a tombstone of `best` must not hide the folder `best/`.
+        named = self._catalog.by_precedence(local.kind, local.name)
+        later = (other for other in named if other.key != local.key and is_older(local, other))
         if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, later)):
             return None  # Its author has published again, but that version is still on its way.
         return local

@@ -1,6 +1,6 @@
 """Incoming chunks: whether to accept each, and what follows once it is stored, or is not.
 
-A chunk is accepted even after its request has been reassigned, as long as we still lack it. A run
+A chunk is accepted even after its request has been reassigned, as long as we still lack it. A span
 (`content/chunk_spans.py`) is accepted if any of its chunks is.
 """
 
@@ -116,7 +116,7 @@ class Bodies:
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
     ) -> Out:
-        """Handle a verified and written chunk or run; `length` is its size on the wire."""
+        """Handle a verified and written chunk or span; `length` is its size on the wire."""
         pull = self._slots.by_root.get(root)
         source = self._scheduler.sources.get(peer)
         pending = source.requests.get(request) if source is not None else None

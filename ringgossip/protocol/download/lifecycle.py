@@ -4,7 +4,7 @@
 - A version that is superseded during its download is finished as long as a peer serves it. Of the versions
   published meanwhile, only the newest is queued.
 - A live file may be superseded while its download waits for a busy disk, and its author then drops that
-  version. Back in the queue, the download could lose this race for ever. So it *moves* to the newest version,
+  version. Back in the queue, the download could lose this race for ever. So it moves to the newest version,
   in the same slot, and at once tells the holders to keep that one. It moves once in a turn: a file that no
   holder serves must not keep its slot.
 - A shard waits while its model's earlier save is being downloaded. On a slow link each shard would otherwise
@@ -102,14 +102,14 @@ class Lifecycle:
         if self._awaits_earlier_save(record, now):
             postponed.append(entry)
             return []
-        rival = self._slots.by_root.get(record.root)
-        if rival is not None and not self._gives_way(rival, record, now):
+        same_root = self._slots.by_root.get(record.root)
+        if same_root is not None and not self._gives_way(same_root, record, now):
             postponed.append(entry)  # The same content is being downloaded under another name.
             return []
         out: Out = []
-        if rival is not None:
-            out += self._stop(rival, True, now)
-            self._backlog.enqueue(rival.record, now)
+        if same_root is not None:
+            out += self._stop(same_root, True, now)
+            self._backlog.enqueue(same_root.record, now)
         verdict = self._demand.may_receive(record)
         if verdict:
             out += self._start(record, entry[4], now)
@@ -175,9 +175,8 @@ class Lifecycle:
         whose holders send nothing: they must not hold up another author's equal file.
         """
         is_idle = pull.phase in ASKING and not pull.copying and now >= pull.last_progress + STALLED
-        if is_idle and not set(self._availability.holders(record)) <= set(
-            self._availability.holders(pull.record)
-        ):
+        holders_of = self._availability.holders
+        if is_idle and not set(holders_of(record)) <= set(holders_of(pull.record)):
             return True
         same = (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size)
         if same and pull.vouches is None:
@@ -258,9 +257,8 @@ class Lifecycle:
         excluded = self._availability.exclusions(self._availability.holders(record), record)
         if now < pull.last_progress + (timeout if self._backlog.queue or excluded else STALLED):
             return []
-        holders = [
-            peer for peer in self._availability.holders(record) if self._availability.is_likely(peer, record)
-        ]
+        announced = self._availability.holders(record)
+        holders = [peer for peer in announced if self._availability.is_likely(peer, record)]
         if self._is_worth_keeping(pull, holders, now):
             return []
         out = self._availability.report_stall(pull) + self._stop(pull, True, now)

@@ -307,8 +307,8 @@ class Pull:
         """Remove a holder and release the manifest pages requested from it."""
         self._leave_count(peer)
         self.holders.pop(peer, None)
-        for place in [place for place, asked in self.pages_asked.items() if asked == peer]:
-            del self.pages_asked[place]
+        for page in [page for page, asked in self.pages_asked.items() if asked == peer]:
+            del self.pages_asked[page]
 
     def offered(self) -> bool:
         """Return whether any linked peer has something that we still need."""

@@ -99,20 +99,20 @@ class Replies:
 
     def _heard_page(self, giver: ChunkSource, message: Page, now: float) -> Out:
         pending = giver.requests.get(message.request)
-        place = (message.level, message.index)
-        if pending is None or place not in pending.pages:
+        position = (message.level, message.index)
+        if pending is None or position not in pending.pages:
             return []
         giver.progressed(pending, now)
-        giver.answered(pending, pending.pages.index(place))
+        giver.answered(pending, pending.pages.index(position))
         out = self._scheduler.answered(giver)
         pull = self._slots.by_root.get(pending.root)
         if pull is None or pull.builder is None:
             return out + self._scheduler.fill(now)
-        if pull.pages_asked.get(place) == giver.peer:
-            del pull.pages_asked[place]
+        if pull.pages_asked.get(position) == giver.peer:
+            del pull.pages_asked[position]
         data: bytes | None = message.data
         if message.changes:
-            before = None if pull.base is None else pull.base.find_page(*place)
+            before = None if pull.base is None else pull.base.find_page(*position)
             data = None if before is None else changed_page(before, message.data)
         if data is None or not pull.builder.add(message.level, message.index, data):
             # Until the top page verifies, the record may be at fault rather than the sender.

@@ -9,7 +9,7 @@ sources share one budget of bytes in flight and one token bucket.
   new game is requested at once. Within a rank the oldest download goes first. Bulk always keeps one request
   beside the small downloads that overtake it.
 - **Hedged requests**: an idle source with nothing new to offer gets requests for chunks that are overdue from
-  other sources. A chunk is *queued* until its first byte arrives; then it has *begun*.
+  other sources. A chunk counts as queued until its first byte arrives, and then as begun.
 - **Fairness**: when our downlink is the bottleneck, the most urgent download goes first, whichever peer has
   it. Within one rank, sources share the bandwidth in proportion to the drain urgency of their downloads. A
   waiting source is never more than one request behind its share, so none starves, and an idle source
@@ -178,9 +178,9 @@ class RequestScheduler:
         if pull is None:
             return
         if pending.pages:
-            for place in pending.pages:
-                if pull.pages_asked.get(place) == source.peer:
-                    del pull.pages_asked[place]
+            for page in pending.pages:
+                if pull.pages_asked.get(page) == source.peer:
+                    del pull.pages_asked[page]
         else:
             pull.give_back(items)
 
@@ -613,12 +613,11 @@ class RequestScheduler:
         if not pages:
             return []
         self._request = self._request % (2**32 - 1) + 1
-        source.asked(
-            ChunkRequest(self._request, pull.root, dict.fromkeys(range(len(pages)), 0), now, pages), now
-        )
+        waiting = dict.fromkeys(range(len(pages)), 0)
+        source.asked(ChunkRequest(self._request, pull.root, waiting, now, pages), now)
         self._note_asked(source, now)
-        for place in pages:
-            pull.pages_asked[place] = source.peer
+        for position in pages:
+            pull.pages_asked[position] = source.peer
         levels, indices = zip(*pages, strict=True)
         deltas = self._rules.compresses(source.peer) and self._rules.may_request_deltas(
             source.peer, pull.record
@@ -671,12 +670,9 @@ class RequestScheduler:
         source = self.sources.get(peer)
         pending = source.requests.get(request) if source is not None else None
         pull = self._pulls.get(root)
-        if (
-            source is not None
-            and pending is not None
-            and source.answered(pending, index)
-            and pull is not None
-        ):
+        if source is None or pending is None:
+            return
+        if source.answered(pending, index) and pull is not None:
             pull.give_back([index])
 
     def silent(self, source: ChunkSource, now: float) -> Out:
@@ -805,7 +801,7 @@ class DownloadFairness:
 
     def in_turn(self, ready: Sequence[ChunkSource], pulls: Sequence[Pull], now: float) -> list[ChunkSource]:
         """Return the ready sources in the order to use them. `pulls` must be sorted by urgency."""
-        places: list[tuple[tuple[int, int], float, float, ChunkSource]] = []
+        ranked: list[tuple[tuple[int, int], float, float, ChunkSource]] = []
         overtaken = len(pulls) > 1 and pulls[0].rank > pulls[1].rank
         # Most downloads have nothing left to request; skip them.
         asking = [
@@ -818,11 +814,11 @@ class DownloadFairness:
             rank = NEVER if pull is None else _STARVED_RANK if overtaken and pull is pulls[0] else pull.rank
             if pull is not None:
                 source.taken = max(source.taken, self._reached)
-            places.append((source.rank(now), rank, source.taken, source))
-        places.sort(key=lambda place: place[:3])
-        if places and places[0][1] < NEVER:
-            self._reached = places[0][2]
-        return [source for *_, source in places]
+            ranked.append((source.rank(now), rank, source.taken, source))
+        ranked.sort(key=lambda row: row[:3])
+        if ranked and ranked[0][1] < NEVER:
+            self._reached = ranked[0][2]
+        return [source for *_, source in ranked]
 
     def asked(self, source: ChunkSource, pull: Pull, amount: int) -> None:
         """Charge a source for `amount` requested bytes of a download."""

@@ -218,11 +218,8 @@ class Zones:
             stripes.tries, stripes.open_until = 0, now + self._settings.slow
 
     def _open_requests(self, pull: Pull, peer: PeerId) -> list[ChunkRequest]:
-        return [
-            pending
-            for pending in self._sources[peer].requests.values()
-            if pending.root == pull.root and pending.waiting
-        ]
+        requests = self._sources[peer].requests.values()
+        return [pending for pending in requests if pending.root == pull.root and pending.waiting]
 
     def _idle_outside(self, pull: Pull) -> int:
         """Return the chunks that other zones offer; none while we are still importing from there."""

@@ -4,7 +4,7 @@ Every node remembers the routine records that it admitted lately, the newest of 
 it requests those of the hub, which sends what that link has not carried yet. A node without a link to the hub
 requests them from random neighbours instead, and more often, because they may need several hops.
 
-A node on which a caller waits *follows* the hub: it gets a batch now, and each further record at once.
+A node on which a caller waits follows the hub: it gets a batch now, and each further record at once.
 """
 
 from collections.abc import Callable, Iterable

@@ -2,7 +2,7 @@
 
 While databases grow, the exact roots of two catalogs nearly always differ, and every probe would start a
 Merkle walk. So probes carry the outline. In it, a set with listed live files is summarised by its size and by
-the XOR of those files' anchors. A missed name, epoch, end or explicit publication therefore still shows.
+the XOR of those files' anchors. A missed name, epoch, tombstone or explicit publication thus still shows.
 Every other set has its exact root.
 
 Only listed records count, because peers move the others to the archive at different times. Anti-entropy

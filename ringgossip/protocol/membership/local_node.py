@@ -8,8 +8,8 @@ our own previous run if both the clock and the saved state were lost. We ping it
 answers, this node stops; otherwise it takes a higher boot number. Two clones that cannot reach each other
 would outbid each other forever, so a node stops when it is outbid by a nonce that it has outbid before.
 
-An *established* node, one that has run for a while, outbids once more than that. So a machine that boots from
-an image does not stop the one that is doing the work. Between equals, the later start wins.
+Once a node has run for a while, it is established, and outbids once more than that. So a machine that boots
+from an image does not stop the one that is doing the work. Between equals, the later start wins.
 """
 
 from collections.abc import Callable
@@ -63,8 +63,8 @@ class LocalNode:
         self._health = health
         self._deadlines = deadlines
         self._next_number = next_number
-        self._rival: NodeMetadata | None = None  # newer metadata with our key that we did not create
-        self._outbid: bytes | None = None  # nonce of the last `_rival` whose boot number we exceeded
+        self._other_meta: NodeMetadata | None = None  # newer metadata with our key that we did not create
+        self._outbid: bytes | None = None  # nonce of the last `_other_meta` whose boot number we exceeded
         self._bids = 0  # how often we did
         self._established_at = NEVER
         self.dirty = False  # set when this node's state changes or a broadcast is queued
@@ -136,44 +136,44 @@ class LocalNode:
             return self._face_clone(meta, live_at, now)
         if self._bids_against(meta) > self._extra_bids(now):
             return self._give_way(", ".join(str(address) for address in meta.facts.addresses[:2]))
-        if self._rival is None:
+        if self._other_meta is None:
             self._deadlines.set(("challenge", 0), now + _CHALLENGE_SECONDS)
-        if self._rival is None or meta.age > self._rival.age:
-            self._rival = meta
+        if self._other_meta is None or meta.age > self._other_meta.age:
+            self._other_meta = meta
         ping = Ping(self._next_number(), meta.key, self._broadcaster.pulse, b"")
         return [Send(address, ping, DATAGRAM) for address in meta.facts.addresses[:3]]
 
     def answered(self, boot: int, source: Address, now: float) -> Out:
-        """Handle a message sent with our key, which proves a clone if it comes from the newer rival."""
-        if self._rival is not None and boot == self._rival.boot > self.meta.boot:
-            return self._face_clone(self._rival, str(source), now)
+        """Handle a message sent with our key, which proves a clone if it comes with the newer boot number."""
+        if self._other_meta is not None and boot == self._other_meta.boot > self.meta.boot:
+            return self._face_clone(self._other_meta, str(source), now)
         return []
 
     def challenge_over(self, now: float) -> Out:
-        """Outbid the rival's boot number: it did not answer, so it was our own previous run."""
-        rival, self._rival = self._rival, None
-        if rival is None or rival.boot < self.meta.boot:
+        """Outbid the other boot number: nothing answered, so it was our own previous run."""
+        other, self._other_meta = self._other_meta, None
+        if other is None or other.boot < self.meta.boot:
             return []
-        return self._bid_above(rival, now)
+        return self._bid_above(other, now)
 
     def _face_clone(self, clone: NodeMetadata, where: str, now: float) -> Out:
         if self._bids_against(clone) >= self._extra_bids(now):
             return self._give_way(where)
-        self._rival = None
+        self._other_meta = None
         return self._bid_above(clone, now)
 
-    def _bids_against(self, rival: NodeMetadata) -> int:
-        return self._bids if rival.nonce == self._outbid else 0
+    def _bids_against(self, other: NodeMetadata) -> int:
+        return self._bids if other.nonce == self._outbid else 0
 
     def _extra_bids(self, now: float) -> int:
         return 1 if now >= self._established_at else 0
 
-    def _bid_above(self, rival: NodeMetadata, now: float) -> Out:
-        self._bids = self._bids_against(rival) + 1
-        self._outbid = rival.nonce
-        if rival.boot >= MAX_BOOT:
+    def _bid_above(self, other: NodeMetadata, now: float) -> Out:
+        self._bids = self._bids_against(other) + 1
+        self._outbid = other.nonce
+        if other.boot >= MAX_BOOT:
             return [Stop("the boot numbers of this node have run out: enroll it again")]
-        self._new_meta(self.meta.facts, rival.boot + 1, 0, now)
+        self._new_meta(self.meta.facts, other.boot + 1, 0, now)
         return []
 
     def _give_way(self, where: str) -> Out:

@@ -276,7 +276,7 @@ class MemberStates:
         if known is None or known.meta.is_too_old != meta.is_too_old:
             out += self._mute_or_unmute(meta, certificate)
         out += self._settle_name(meta, certificate, now)
-        new = self._standing_with(meta, known, stated)
+        new = self._entry_with(meta, known, stated)
         # The member's state so far in this boot; None if the boot is new to us.
         state = known.state if known is not None and known.meta.boot == meta.boot else None
         if state is None or state >= DEAD:
@@ -299,7 +299,7 @@ class MemberStates:
             member_table.unmute(key)
         return []
 
-    def _standing_with(
+    def _entry_with(
         self, meta: NodeMetadata, known: MemberEntry | None, stated: Statement | None
     ) -> MemberEntry:
         """Return a member's entry with its new metadata."""
@@ -316,16 +316,16 @@ class MemberStates:
     def _settle_name(self, meta: NodeMetadata, certificate: NodeCertificate, now: float) -> Out:
         """Resolve a name conflict: the higher generation wins, and a tie goes to the larger peer id."""
         table = self._member_table.by_key
-        rival_key = self._member_table.names.get(meta.name)
-        if rival_key is None or rival_key == meta.key:
+        other_key = self._member_table.names.get(meta.name)
+        if other_key is None or other_key == meta.key:
             return []
-        rival = table[rival_key]
-        theirs = self._generation(rival.meta.peer)
-        if (certificate.generation, meta.peer) < (theirs, rival.meta.peer):
+        other = table[other_key]
+        theirs = self._generation(other.meta.peer)
+        if (certificate.generation, meta.peer) < (theirs, other.meta.peer):
             self._superseded[meta.key] = theirs
             return []
         self._member_table.name(meta.name, meta.key)
-        if rival_key == self._member_table.me:
+        if other_key == self._member_table.me:
             self.dirty = True
             return [
                 Emit(NameTakenOver(meta.name, certificate.generation)),
@@ -334,8 +334,8 @@ class MemberStates:
                     "runs elsewhere; this node's credentials are out of date"
                 ),
             ]
-        self._superseded[rival_key] = certificate.generation
-        return self._believe(entry_of(rival.meta, rival.incarnation, LEFT), now, spread=False)
+        self._superseded[other_key] = certificate.generation
+        return self._believe(entry_of(other.meta, other.incarnation, LEFT), now, spread=False)
 
     def _generation(self, peer: PeerId) -> int:
         if peer[:8] == self._member_table.me:
@@ -484,11 +484,11 @@ class Expiry:
         if ended is not None:
             event = PeerLeft(meta.name) if ended.retires else NameTakenOver(meta.name, ended.generation)
             return [Emit(event), MemberDown(meta.peer, left=True)]
-        place = next(iter(self._routes.addresses(entry)), None)
+        address = next(iter(self._routes.addresses(entry)), None)
         certificate = self._states.certificate_of(meta.peer)
         remedy = "" if certificate is None else f": {certificate.renewal}"
         reason = f"the certificate of {meta.name!r} has expired (is a clock wrong?){remedy}"
-        refused = StrangerRefused("" if place is None else str(place), reason)
+        refused = StrangerRefused("" if address is None else str(address), reason)
         return [Emit(refused), MemberDown(meta.peer, left=True)]
 
     def _unmute(self, entry: MemberEntry) -> Out:

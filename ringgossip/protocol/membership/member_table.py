@@ -212,9 +212,9 @@ class MemberTable:
 
     def _remove(self, key: bytes) -> None:
         if key != self.me and key not in self.muted:
-            place = self._ring.index(key)
-            del self._ring[place]
-            if place < self._next:
+            index = self._ring.index(key)
+            del self._ring[index]
+            if index < self._next:
                 self._next -= 1
 
     def next_target(self, rng: RandomSource) -> bytes | None:
@@ -226,13 +226,13 @@ class MemberTable:
         ring = self._ring
         if not ring:
             return None
-        place = self._next
-        if place >= len(ring):
-            place = 0
-        other = place + int(rng.random() * (len(ring) - place))
+        index = self._next
+        if index >= len(ring):
+            index = 0
+        other = index + int(rng.random() * (len(ring) - index))
         key = ring[other]
-        ring[other], ring[place] = ring[place], key
-        self._next = place + 1
+        ring[other], ring[index] = ring[index], key
+        self._next = index + 1
         return key
 
     def sample(self, rng: RandomSource, count: int, but: bytes | None = None) -> list[bytes]:

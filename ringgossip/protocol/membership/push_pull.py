@@ -240,13 +240,7 @@ class PushPull:
         return out
 
     def _apply_update(
-        self,
-        entry: MemberEntry,
-        update: Update,
-        accuser: bytes,
-        sender: PeerId,
-        source: Source,
-        now: float,
+        self, entry: MemberEntry, update: Update, accuser: bytes, sender: PeerId, source: Source, now: float
     ) -> Out:
         key, boot, incarnation, state, _ = update
         if key == self._member_table.me:

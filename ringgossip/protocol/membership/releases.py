@@ -1,10 +1,10 @@
 """Which releases may share a cluster with this one, and what to say about a peer that may not.
 
-A member is *too old* if its signed metadata names a release before `OLDEST`. All other code may assume that
-a live member does everything that `OLDEST` does. For example, `offload` trusts each holder to keep a version
+A member is too old if its signed metadata names a release before `OLDEST`. All other code may assume that a
+live member does everything that `OLDEST` does. For example, `offload` trusts each holder to keep a version
 whose name is used again, which a holder of 0.4.0 would delete.
 
-Such a member is *refused*:
+Such a member is refused:
 
 - It stays in the member table, muted, and we pass on updates about it. A member of `OLDEST` may still accept
   it, and would otherwise find our lists different at every probe.

@@ -111,11 +111,11 @@ class RememberedMembers:
         """Return whether every remembered member was dialled in vain."""
         return all(entry.failed for entry in self._entries.values())
 
-    def is_guess(self, place: str) -> bool:
-        """Return whether only this list suggests that a member is at the address `place`."""
+    def is_guess(self, address_text: str) -> bool:
+        """Return whether only this list suggests that a member is at this address."""
         alive = self._membership.alive()
         return any(
-            str(address) == place and peer not in alive and not self._membership.is_seed(address)
+            str(address) == address_text and peer not in alive and not self._membership.is_seed(address)
             for peer, entry in self._entries.items()
             for address in entry.addresses
         )

@@ -557,18 +557,18 @@ class PeerCore:
             newest = m.catalog.get(key)
             if newest is not None:
                 history_from = newest.attrs.history_from
-        end = VersionAttributes(renamed=renamed, history_from=history_from)
-        return finish(m, m.authorship.withdraw(ticket, key, now, end), now)
+        attrs = VersionAttributes(renamed=renamed, history_from=history_from)
+        return finish(m, m.authorship.withdraw(ticket, key, now, attrs), now)
 
     def mark_renamed(self, record: Record, now: float) -> list[Effect]:
         """End the deliveries of a name that stays listed, unless `record` is outdated. Nothing answers."""
         m = self.machines
         return finish(m, m.authorship.mark_renamed(record, now), now)
 
-    def expire(self, record: Record, end: VersionAttributes, now: float) -> list[Effect]:
+    def expire(self, record: Record, attrs: VersionAttributes, now: float) -> list[Effect]:
         """End a name that a mirror has given up, unless `record` is outdated. Nothing answers."""
         m = self.machines
-        return finish(m, m.retention_rules.expire(record, end, now), now)
+        return finish(m, m.retention_rules.expire(record, attrs, now), now)
 
     def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
         """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""

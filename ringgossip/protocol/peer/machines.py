@@ -57,10 +57,7 @@ from ringgossip.protocol.live_updates.audience import Audience
 from ringgossip.protocol.live_updates.batches import Batches
 from ringgossip.protocol.live_updates.outline import Outline
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import (
-    MemberMetadata,
-    kinds_of,
-)
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, kinds_of
 from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
@@ -500,7 +497,7 @@ class Machines:
             may_be_routine=self.announcing.may_be_routine,
             # Whether our previous version stays depends on extraction, which publishes too.
             persisting=lambda record: self.hidden_deletions.persist_own_version(record),
-            # `retention_rules` gives each draft its lifetime, and later publishes its end.
+            # `retention_rules` gives each draft its lifetime, and later publishes its tombstone.
             with_terms=lambda draft: self.retention_rules.applied(draft),
         )
         self.retention_rules: RetentionRules = RetentionRules(
@@ -616,7 +613,7 @@ class Machines:
             context,
             guard=self.guard,
             may_publish=self.authorship.may_publish,
-            end=self.retention_rules.expire,
+            end_artifact=self.retention_rules.expire,
             caught_up=self._has_compared,
         )
         self.hidden_deletions: HiddenDeletions = HiddenDeletions(
@@ -759,10 +756,9 @@ class Machines:
         return self._has_compared() or not self.membership.seeds()
 
     def _is_record_needed(self, record: Record) -> bool:
-        """Return whether we hold a version of an ended artifact, or its end has yet to reach the bucket."""
-        return bool(self.versions.held_with_claims(record.key)) or self.bucket.uploads.awaits_tombstone(
-            record
-        )
+        """Return whether we hold a version of an ended artifact, or the bucket awaits its tombstone."""
+        is_held = bool(self.versions.held_with_claims(record.key))
+        return is_held or self.bucket.uploads.awaits_tombstone(record)
 
     def _is_artifact_busy(self, key: ArtifactKey) -> bool:
         """Return whether we are publishing an artifact, or finishing its download after its expiry."""

@@ -8,9 +8,8 @@ them all: `machines.py` shows the class of each, whose module explains it. These
   except for `batches.followers`: peers that have subscribed to all our routine records for a while.
 - `rules.weights` scores peers, for example to choose those that we gossip with or push a version to.
 
-A version is *routine* (`Record.is_routine`) if only the content of a growing file has changed; see
-`protocol/live_updates/`. `anchor_of` is equal for a non-routine version and all the routine ones that follow
-it. `replicas/holdings/claims.py` explains the *claims* that keep a copy, and the *causes* that remove one.
+`protocol/live_updates/` explains routine versions (`Record.is_routine`). `anchor_of` is equal for a
+non-routine version and all the routine ones that follow it.
 """
 
 from ringgossip.config.settings import PRIORITIES
@@ -26,15 +25,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import (
-    Cause,
-    Drop,
-    Emit,
-    Evict,
-    Out,
-    RemoveCopy,
-    UnreadableHere,
-)
+from ringgossip.protocol.core import Cause, Drop, Emit, Evict, Out, RemoveCopy, UnreadableHere
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
@@ -66,8 +57,7 @@ def on_copy_found(m: Machines, record: Record, now: float) -> Out:
 def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     """Handle a complete version that became readable here, by download or by publication.
 
-    Updates the state machines of this peer (`m`), and returns their effects. The version usually becomes the
-    *visible* one, the newest of its artifact here. An older one that was fetched comes through here too.
+    It usually becomes the visible one. An older one that was fetched comes through here too.
 
     The order follows from `m.versions.on_version_completed`, which changes what this node holds:
 
@@ -208,8 +198,7 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
 def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
     """Delete a copy or move it into the trash; do nothing to it if it must stay.
 
-    A user may have pinned the copy since its removal was proposed. So `replicas/removal/guard.py`, which
-    checks every removal against the copy's claims, decides at this moment.
+    A user may have pinned the copy since its removal was proposed. So the guard decides at this moment.
     """
     record = removal.record
     if m.guard.obstacle(removal, now):
@@ -218,14 +207,13 @@ def remove(m: Machines, removal: RemoveCopy, now: float) -> Out:
         return []
     holder_names = tuple(sorted(m.membership.name_of(holder) for holder in removal.holders))
     was_visible = m.versions.visible(record.key) == record
-    # Other trainers have saved `best.pth` since, and this node delivers theirs: this author's is outranked
-    # (`policy/outranked_versions.py`). The nodes that go on holding it may have only a later version than
-    # ours, so ours goes into the trash if it can, like an expired copy or one that was kept for `rollback`.
+    # The keepers of an outranked `best.pth` (`policy/outranked_versions.py`) may have only a later version
+    # than ours, so ours goes into the trash if it can, like an expired copy or an undo copy.
     is_outranked = removal.cause is Cause.SURPLUS and m.rules.is_outranked_for(m.me, record)
     belongs_in_trash = is_outranked or removal.cause in (Cause.EXPIRED, Cause.UNDO_OVER)
     goes_into_trash = belongs_in_trash and m.trash.would_accept(record)
     # A move into the trash is reported only if it takes the file away from readers. They already do not get
-    # an outranked copy, or one that its author has deleted and that is set aside here for `rollback`.
+    # an outranked copy, or one that is set aside.
     was_delivered = was_visible and not is_outranked and not m.ended_versions.is_set_aside(record.key)
 
     out = _stop_holding(m, removal, now, was_visible=was_visible)
@@ -291,8 +279,7 @@ def on_copy_dropped(m: Machines, record: Record, now: float) -> Out:
     out += m.keep.on_copy_dropped(record)
     if m.ended_versions.is_set_aside(record.key) and remaining is None:
         out += m.undo.forget(record.key)
-        # A model's sidecars, the small files that accompany it, stay as long as the model is here. Now that
-        # it is gone, schedule the sweep that removes expired copies.
+        # A model's sidecars stay as long as it is here. It is gone now, so schedule a sweep.
         m.expiry.schedule_sweep_for(record, now)
     if not m.replica_map.is_announced(entry_of(record)):
         m.relayed_receipts.on_copy_dropped(record, now)

@@ -44,8 +44,7 @@ def on_record_persisted(m: Machines, record: Record, now: float) -> Out:
     out: Out = []
     has_new_content = before is not None and before.root != record.root
     if has_new_content:
-        # A new file has taken the name, so forget what we noted about the previous one: that it was offloaded
-        # or lost with a disk (*detached*), or was outdated because it came from a backup (*overtaken*).
+        # A new file has taken the name, so forget our flags about the previous one (`persisted_flags.py`).
         out += m.flags.forget_detached(record.key)
         out += m.flags.forget_overtaken(record.key)
     if _has_no_content_to_spread(m, record):

@@ -256,7 +256,7 @@ def _restorable_sequence(m: Machines, record: Record) -> int:
     if record.attrs.renamed or is_bundle(record):
         return 0
     if record.withdrawn:
-        return record.sequence - 1  # The end has a number of its own, but no content.
+        return record.sequence - 1  # A tombstone has a number of its own, but no content.
     return record.sequence
 
 
@@ -308,9 +308,9 @@ def _report_author_change(m: Machines, record: Record, before: Record | None) ->
     if KINDS[record.kind].live or m.catalog.newer_author(record):
         return []
     others = [
-        rival
-        for rival in m.catalog.by_precedence(record.kind, record.name)
-        if rival.origin != record.origin and not m.catalog.unlisted(rival)
+        other
+        for other in m.catalog.by_precedence(record.kind, record.name)
+        if other.origin != record.origin and not m.catalog.unlisted(other)
     ]
     if not others:
         return []

@@ -1,8 +1,7 @@
 """Reactions to other peers' messages about copies: what they hold, offer, refuse, and promise to keep.
 
 Each function passes one message to the state machines that it concerns, and returns their effects. `m` holds
-them all: `machines.py` shows the class of each. Messages name a version by its *entry*, which packs the hash
-of its artifact's key, its sequence and its root (`replicas/holdings/replica_map.py`).
+them all: `machines.py` shows the class of each.
 
 `m.offers` invites peers to download a version, and answers their invitations. `m.pushes` only reports whether
 our new version has reached its first recipients.
@@ -13,13 +12,7 @@ from ringgossip.events import (
     CopyConfirmed,
 )
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import (
-    Emit,
-    Out,
-    Rescanned,
-    SendLocation,
-    Source,
-)
+from ringgossip.protocol.core import Emit, Out, Rescanned, SendLocation, Source
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
@@ -142,8 +135,8 @@ def _on_remote_copy_added(m: Machines, newest: Record, holder: PeerId, now: floa
     out = m.lost_versions.on_copy_found(key, now)
     m.rescanner.on_copies_changed(newest)
     m.eviction.on_holders_changed(key)
-    # We are a spot instance that would hold a growing file only as a backup, and a non-ephemeral node
-    # has it now. Cancel our download, unless it was requested or we want it for another reason.
+    # As an ephemeral node we would hold a growing file only as a backup, and a lasting node has it now.
+    # Cancel our download, unless it was requested or we want it for another reason.
     if m.placement.is_skipped_spot(m.me, newest):
         is_still_wanted = m.demand.is_requested(newest) or bool(m.wants.our_verdict(newest))
         if not is_still_wanted:
@@ -224,7 +217,7 @@ def _on_offer_refused(m: Machines, entry: bytes, peer: PeerId, code: str, now: f
 
 
 def on_pledge_answered(m: Machines, message: Pledged, sender: PeerId, source: Source, now: float) -> Out:
-    """Handle a holder's answer to our request for a *pledge*: a promise to keep its copy for ten minutes.
+    """Handle a holder's answer to our request for a pledge.
 
     We request pledges before we shut down (`drain`) and before we remove our own copy (`eviction`). The
     answer does not say which of the two has sent the request, so both get it.

@@ -109,9 +109,7 @@ class Queries(MemberQueries):
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
-        self.by_precedence = (
-            m.catalog.by_precedence
-        )  # like `named`, without reading archived records that hide nothing
+        self.by_precedence = m.catalog.by_precedence  # `named`, without archived records that hide nothing
         self.with_root = m.catalog.with_root
         self.latest = m.catalog.latest
         self.catalog_size = m.catalog.__len__

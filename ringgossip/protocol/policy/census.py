@@ -11,9 +11,8 @@ Copies are counted per failure domain. A storage group is one domain, and the or
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
 If no holder would be outside the origin's zone, one lasting node outside it is chosen in addition.
 
-Members may *release* a version that they would otherwise want, because it is outranked
-(`outranked_versions.py`) or beyond their `keep:`. The same ranking then says which of them stay its
-*keepers*: see `Census.of_keepers`.
+Members may release a version that they would otherwise want, because it is outranked
+(`outranked_versions.py`) or beyond their `keep:`. The same ranking then chooses its keepers (`of_keepers`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -476,13 +475,11 @@ class Census:
         )
         requests_own_version = asked and author is member  # An author may lack its own version.
         if shares_disk and not requests_own_version:
-            return Refusal(
-                "storage_group", f"{member.name} reads the disk of {origin}, where the file is stored"
-            )
+            reason = f"{member.name} reads the disk of {origin}, where the file is stored"
+            return Refusal("storage_group", reason)
         if asked:
-            return WantedBecause(
-                "asked", f"{member.name} was asked to get it, by a user there or another peer"
-            )
+            reason = f"{member.name} was asked to get it, by a user there or another peer"
+            return WantedBecause("asked", reason)
         if self._takes(member):
             return self._verdict_as_taker(member, key)
         return self._verdict_as_backup(member, key, origin, incumbents, awaited)
@@ -491,15 +488,13 @@ class Census:
         """Return the verdict for a member whose role or filters select the artifact."""
         downloader = self._downloader_for(taker, key)
         if downloader is not taker:
-            return Refusal(
-                "storage_group", f"{downloader.name} pulls it to the disk that {taker.name} shares"
-            )
+            reason = f"{downloader.name} pulls it to the disk that {taker.name} shares"
+            return Refusal("storage_group", reason)
         if taker.peer in self._matched_filters:
             return wanted_by_filter(taker.name, self._matched_filters[taker.peer])
         if taker.peer not in self._role_verdicts:
-            self._role_verdicts[taker.peer] = WantedBecause(
-                "role", f"{taker.name}: {_why_taken(taker)} {self.kind}"
-            )
+            reason = f"{taker.name}: {_why_taken(taker)} {self.kind}"
+            self._role_verdicts[taker.peer] = WantedBecause("role", reason)
         return self._role_verdicts[taker.peer]
 
     def _verdict_as_backup(
@@ -511,13 +506,11 @@ class Census:
             (holder for holder in holders if holder.failure_domain == member.failure_domain), None
         )
         if downloader is None:
-            return Refusal(
-                "not_wanted", f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}"
-            )
+            reason = f"{self._why_not_taken(member)}, and {self._why_not_chosen(holders)}"
+            return Refusal("not_wanted", reason)
         if downloader is not member:
-            return Refusal(
-                "storage_group", f"{downloader.name} pulls it to the disk that {member.name} shares"
-            )
+            reason = f"{downloader.name} pulls it to the disk that {member.name} shares"
+            return Refusal("storage_group", reason)
         copy_text = self._copy_text(member, key, origin, incumbents, awaited)
         return WantedBecause("holder", f"{member.name} was chosen to hold {copy_text}")
 

@@ -10,7 +10,7 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
 from ringgossip.protocol.policy.eligibility import disk_stops
 
-# The room is divided into parts: one for the newest files, and two for this node's share of the older ones.
+# The room is divided into parts: one for the newest files, and two for the older ones that stay here.
 _PARTS: Final = 3
 _SIGNIFICANT_DIGITS: Final = 2
 _UNITS: Final = (("TB", 10**12), ("GB", 10**9), ("MB", 10**6))

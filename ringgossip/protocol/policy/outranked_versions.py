@@ -1,9 +1,9 @@
 """Find the versions of a model or npz that other authors' versions of the same name have outranked.
 
 Fifteen trainers take turns to save `best.pth`, so the catalog lists fifteen artifacts of that name. A folder
-that gets it without `by_node` has use for two: the *winner*, which is the version that counts, and the next
-one with other content, to go back to. The others are *outranked*. They stay listed, but such a node holds
-them only as backup copies (`Census.of_keepers`, `replicas/redundancy/backup_copies.py`).
+that gets it without `by_node` has use for two: the version that counts (the winner), and the next one with
+other content, to go back to. The outranked ones stay listed, but such a node holds them only as backup copies
+(`Census.of_keepers`, `replicas/redundancy/backup_copies.py`).
 
 - Each author is ranked by its current version: the newest or, if that has no living holder, its fallback.
 - A lost version takes neither of the two places. Nor does one whose save may have lost a file, because

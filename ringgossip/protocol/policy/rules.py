@@ -396,9 +396,9 @@ class Rules:
     def _for_version(self, census: Census, record: Record, peer: PeerId | None = None) -> Census:
         """Narrow a kind's census to one version; with `peer`, in order to judge that member.
 
-        Other trainers have saved `best.pth` since this version, so it is outranked. The members that deliver
-        only one author's file then no longer count as wanting it. One of them may want it all the same, as
-        its author or by another rule. Its metadata does not show that, so only its own verdict reflects it.
+        The members that deliver only one author's `best.pth` no longer count as wanting an outranked version.
+        One of them may want it all the same, as its author or by another rule. Its metadata does not show
+        that, so only its own verdict reflects it.
         """
         census = census.for_version(record)
         if not self.ranking.is_outranked(record):

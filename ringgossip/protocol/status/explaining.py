@@ -359,10 +359,10 @@ class Explainer:
         found = [candidate for peer in holders if (candidate := self._rules.candidate(peer)) is not None]
         home = self._membership.peer_named(record.origin)
         origin = None if home is None else self._rules.candidate(home)
-        places = dict.fromkeys(
+        domains = dict.fromkeys(
             candidate.failure_domain for candidate in found if candidate.name != record.origin
         )
-        return len(places) - (origin is not None and origin.failure_domain in places)
+        return len(domains) - (origin is not None and origin.failure_domain in domains)
 
     # --- sentences --------------------------------------------------------------------------------
 

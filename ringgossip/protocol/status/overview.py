@@ -239,12 +239,12 @@ def _lacking(nodes: Sequence[NodeView]) -> list[str]:
     if len(nodes) <= _NAMED:
         return [f"{node.name} {_lacks(node)}" for node in nodes]
     total, times = sum(node.bytes_lacked for node in nodes), [node.seconds_left or 0.0 for node in nodes]
-    standing = [node.name for node in nodes if node.bytes_lacked and not node.givers]
+    stalled = [node.name for node in nodes if node.bytes_lacked and not node.givers]
     lack = f"{len(nodes)} lack {bytes_text(total)}, most of it {nodes[0].name}"
-    if not standing:
+    if not stalled:
         return [f"{lack}, {_left(max(times))}" if any(times) else lack]
     others = f", the others have it in {_time(max(times))}" if any(times) else ""
-    return [lack, f"nothing arrives at {names_text(standing, 3)}{others}"]
+    return [lack, f"nothing arrives at {names_text(stalled, 3)}{others}"]
 
 
 def _lacks(node: NodeView) -> str:

@@ -31,13 +31,13 @@ class ConcurrencyLimit:
 
     Chunks that share an uplink all arrive late. Sent in sequence, the first can be passed on while the second
     is being sent. But receivers may be slower than our uplink, and then more must be served at once. Only
-    probing reveals this: the limit (`places`) is doubled for a while, and halved again if throughput barely
-    rises. A chunk that takes far longer than the others stops counting, so that one slow peer does not block
-    the rest.
+    probing reveals this: the limit (`max_in_flight`) is doubled for a while, and halved again if throughput
+    barely rises. A chunk that takes far longer than the others stops counting, so that one slow peer does not
+    block the rest.
     """
 
     def __init__(self) -> None:
-        self.places = 1
+        self.max_in_flight = 1
         self._meter = RateMeter(_SAMPLE, weight=1.0)
         self._best_rate = 0.0  # highest recent rate; decays
         self._latest_rate = 0.0  # rate of the current sample
@@ -75,7 +75,7 @@ class ConcurrencyLimit:
             room = max(self._best_rate or _ASSUMED_RATE, self._latest_rate) * _ROUNDS * rtt - self._bytes
             if room >= self._bytes / len(self._under_way):  # room for one more of average size
                 return True
-            if len(fresh) < self.places or self._bytes < self.rate * _AHEAD:
+            if len(fresh) < self.max_in_flight or self._bytes < self.rate * _AHEAD:
                 return True
             self._was_held = True
         self.again_at = min(since for _, since in fresh) + timeout
@@ -111,7 +111,7 @@ class ConcurrencyLimit:
         seconds = now - meter.since
         if seconds >= _SAMPLE:
             self._latest_rate = (meter.amount + length) / seconds
-        enough = self.places * (4 if seconds < _LONG_SAMPLE else 1)
+        enough = self.max_in_flight * (4 if seconds < _LONG_SAMPLE else 1)
         meter.sample_seconds = NEVER if meter.rate and self._count < enough else _SAMPLE
         if not meter.add(length, now):
             return
@@ -119,7 +119,7 @@ class ConcurrencyLimit:
         self._count = 0
         held, self._was_held = self._was_held, False
         if self._before and self.rate < _MIN_GAIN * self._before:
-            self.places, self._before = max(1, self.places // 2), 0.0
+            self.max_in_flight, self._before = max(1, self.max_in_flight // 2), 0.0
             rest = self._cooldown.failed()
             if rest < _SELDOM * seconds:
                 rest = _SELDOM * seconds
@@ -128,4 +128,4 @@ class ConcurrencyLimit:
         elif self._before or (held and now >= self._try_at):
             if self._before:
                 self._cooldown = Backoff(_COOLDOWN, _MAX_COOLDOWN)
-            self.places, self._before = 2 * self.places, self.rate
+            self.max_in_flight, self._before = 2 * self.max_in_flight, self.rate

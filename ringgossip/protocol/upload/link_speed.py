@@ -1,6 +1,6 @@
 """Find out whether a link is faster than the compressor.
 
-Throughput cannot tell: while we compress, it is the compressor's. So only the time in which we *wait* counts,
+Throughput cannot tell: while we compress, it is the compressor's. So only the time in which we wait counts,
 for room in the socket or for the receiver's next request. A link is fast if it takes a sample of bytes with
 less waiting than compressing them would have cost.
 

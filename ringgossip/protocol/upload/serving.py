@@ -142,7 +142,7 @@ class ChunkAnnouncements:
 
 # --- serving ----------------------------------------------------------------------------------
 
-_Place = TypeVar("_Place")  # a chunk, or a page of the manifest
+_Piece = TypeVar("_Piece")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
 _AHEAD_ON_TRIAL = 2 * 2**20  # bytes; what is granted stays raw, even if the link turns out to be slow
 _SPAN_SECONDS = 0.010
@@ -366,7 +366,7 @@ class Serving:
             length = chunk_length(index, record.size, record.chunk_size)
             wanted = QueuedChunk(message.request, message.root, index, length, rank, message.priority, now)
             wanted.is_backup, wanted.is_awaited = is_backup, is_awaited
-            wanted.drained = self._place_in_drain(wanted)
+            wanted.drained = self._rank_in_drain(wanted)
             wanted.compressed, wanted.base = message.compressed, bases.get(index, b"")
             wanted.referred = message.referred
             if requester.queue and requester.queue[-1].order > wanted.order:
@@ -555,41 +555,41 @@ class Serving:
 
         An empty `roots` ends the drain.
         """
-        places = self._places_of(roots)
-        if places == self._draining:
+        ranks = self._ranks_of(roots)
+        if ranks == self._draining:
             return []
-        self._draining = places
+        self._draining = ranks
         for requester in self._requesters.values():
             for wanted in requester.queue:
-                wanted.drained = self._place_in_drain(wanted)
+                wanted.drained = self._rank_in_drain(wanted)
             requester.queue.sort(key=order_of)
         return self._grant(now)
 
-    def _places_of(self, roots: Sequence[bytes]) -> dict[bytes, int]:
+    def _ranks_of(self, roots: Sequence[bytes]) -> dict[bytes, int]:
         """Number these roots below zero. Neighbours share a number while they are tiny together.
 
         Nothing is sent while a lower number is in flight, so a thousand small files would go one at a time.
         """
-        places: dict[bytes, int] = {}
+        ranks: dict[bytes, int] = {}
         shared, room = 0, -1
-        for place, root in enumerate(roots, -len(roots)):
+        for rank, root in enumerate(roots, -len(roots)):
             record = self._inventory.complete_record(root)
             size = 0 if record is None else record.size
             if size > room:
-                shared, room = place, TINY_BYTES
-            places[root] = shared
+                shared, room = rank, TINY_BYTES
+            ranks[root] = shared
             room -= size
-        return places
+        return ranks
 
-    def _place_in_drain(self, wanted: QueuedChunk) -> int:
+    def _rank_in_drain(self, wanted: QueuedChunk) -> int:
         """A stop's last games are a few chunks for their trainer, and maybe a whole file for a backup."""
         if self._draining and wanted.rank == UPDATE_RANK:
             # Yesterday's database is endangered too, but it would take all the seconds that are left.
             return -2 * (len(self._draining) + 1) - wanted.is_awaited
-        place = 2 * self._draining.get(wanted.root, 0)
-        if place and wanted.is_awaited:
-            return place - 1
-        return place if wanted.priority == CRITICAL else 0
+        rank = 2 * self._draining.get(wanted.root, 0)
+        if rank and wanted.is_awaited:
+            return rank - 1
+        return rank if wanted.priority == CRITICAL else 0
 
     def _refuse_queued(self) -> Out:
         """Refuse all queued non-critical requests, because the byte budget is used up."""
@@ -661,7 +661,7 @@ class Serving:
 
     def _queue_singly(self, requester: Requester, span: list[QueuedChunk]) -> None:
         for wanted in span:
-            wanted.alone, wanted.drained = True, self._place_in_drain(wanted)
+            wanted.alone, wanted.drained = True, self._rank_in_drain(wanted)
         requester.queue = sorted(span + requester.queue, key=order_of)
         self._waiting[requester.peer] = requester
 
@@ -782,7 +782,7 @@ def _refer(requester: Requester, wanted: QueuedChunk, spent: list[int], others: 
     return [Send(requester.peer, NoChunks(request, *said), LINK) for request in requests]
 
 
-def _bases(places: Sequence[_Place], joined: bytes) -> dict[_Place, bytes]:
+def _bases(pieces: Sequence[_Piece], joined: bytes) -> dict[_Piece, bytes]:
     """Return the requester's delta base hashes by position, omitting zeros (no base)."""
     hashes = (joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES))
-    return {place: hash_ for place, hash_ in zip(places, hashes, strict=False) if any(hash_)}
+    return {piece: hash_ for piece, hash_ in zip(pieces, hashes, strict=False) if any(hash_)}

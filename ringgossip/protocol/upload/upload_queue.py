@@ -14,12 +14,10 @@ All requesters share one order:
 
 To prevent starvation, requests that were passed over for `starving` seconds get up to a ninth of the bytes.
 
-The urgency is `QueuedChunk.level`. Within one requester's queue, chunks of the same level are sorted by the
-`rank` of their artifact's kind, and then by the `priority` of their request. `QueuedChunk.order` combines
-these three.
+Within one requester's queue, `QueuedChunk.order` sorts chunks by their urgency (`level`), then by the `rank`
+of their artifact's kind, and then by the `priority` of their request.
 
-A span is several adjacent chunks of one request that are sent as one body, to save system calls
-(`content/chunk_spans.py`).
+To save system calls, chunks of one request may be sent as a span (`content/chunk_spans.py`).
 
 Sources: for 2, start-time fair queueing (Goyal, Vin, Cheng 1996). For 3, rarest first comes within two rounds
 of the lower bound of Mundinger, Weber, Weiss 2008, and random choice does not.
@@ -121,9 +119,7 @@ class Requester:
     last_length: int = 0  # of that chunk
     # The roots that it is downloading, and of which it wants us to announce new chunks. An ordered set.
     interests: dict[bytes, None] = field(default_factory=dict)
-    line: SendRate = field(
-        default_factory=SendRate
-    )  # its link's measured send rate; a slow link gets compression
+    line: SendRate = field(default_factory=SendRate)  # measured on its link; a slow link gets compression
     speed: LinkSpeed = field(default_factory=LinkSpeed)
     measured_at: float = 0.0  # the end of the last wait reported to `speed`
     # Its rate including pauses, for status displays.

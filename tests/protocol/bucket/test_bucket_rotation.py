@@ -19,14 +19,14 @@ FULL, THIN = parts_of({"weights": True, "optimizer": True}), parts_of({"weights"
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("names", "end"),
+    ("names", "expiry"),
     [
         (("1/weights", "2/weights", "2/optimizer"), VersionAttributes(folder_length=2)),
         (("1", "2", "3"), VersionAttributes(parts=FULL)),
     ],
     ids=["half a folder", "killed save"],
 )
-def test_part_of_a_checkpoint_replaces_nothing(names, end):
+def test_part_of_a_checkpoint_replaces_nothing(names, expiry):
     world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
     bucket = bucket_of(world)
     node = world.nodes[0]
@@ -48,7 +48,7 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
     assert bucket.has(save(1, THIN))
     bucket.bytes_per_second = MB / 200
     rest = save(2, FULL)
-    give_input(node, node.core.expire, old, end._replace(expired=True, series=old.series))
+    give_input(node, node.core.expire, old, expiry._replace(expired=True, series=old.series))
     world.run(100.0)
     assert not bucket.has(rest) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)
@@ -62,7 +62,7 @@ def test_part_of_a_checkpoint_replaces_nothing(names, end):
         ("s1/step{0}", "s2/step{0}", 0, True, False),
         ("step{0}/state_0.pt", "step{0}/state_1.pt", 1, True, True),
         ("step{0}/model.pt", "step{0}/optimizer.pt", 1, True, True),
-        # The ends of 0.6.0 name no successor.
+        # The tombstones of 0.6.0 name no successor.
         ("net/{0}.pt", "optim/{0}.pt", 0, False, True),
         ("v50/step{0}_rank0.pt", "v50/step{0}_rank1.pt", 1, False, True),
     ],
@@ -84,9 +84,9 @@ def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, i
 
     def expire(author: int, record: Record, successor: Record) -> None:
         node = world.nodes[author]
-        end = VersionAttributes(expired=True, series=record.series)
-        end = end._replace(partners=pack_successors(record.name, [SavedFile.of(successor)] * is_stated))
-        give_input(node, node.core.expire, record, end)
+        expiry = VersionAttributes(expired=True, series=record.series)
+        expiry = expiry._replace(partners=pack_successors(record.name, [SavedFile.of(successor)] * is_stated))
+        give_input(node, node.core.expire, record, expiry)
         world.run(20.0)
 
     old_fast, old_slow = save(author=0, pattern=fast, step=1), save(author=slow_author, pattern=slow, step=1)
@@ -110,7 +110,7 @@ def test_fast_upload_does_not_stand_in_for_a_slow_one(fast, slow, slow_author, i
 
 
 @pytest.mark.slow
-def test_end_waits_for_a_successor_of_another_author():
+def test_tombstone_waits_for_a_successor_of_another_author():
     world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
     bucket = bucket_of(world)
 
@@ -127,10 +127,10 @@ def test_end_waits_for_a_successor_of_another_author():
     old = save(1, "step1/state_1.pt")
     bucket.bytes_per_second = MB / 200
     new = save(0, "step2/state_0.pt")
-    end = VersionAttributes(
+    expiry = VersionAttributes(
         expired=True, series=old.series, partners=pack_successors(old.name, [SavedFile.of(new)])
     )
-    give_input(world.nodes[1], world.nodes[1].core.expire, old, end)
+    give_input(world.nodes[1], world.nodes[1].core.expire, old, expiry)
     world.run(100.0)
     assert not bucket.has(new) and not any(key.endswith(".withdrawn") for key in bucket.objects)
     world.run(800.0)
@@ -182,14 +182,16 @@ class SlowLine:
     def expire(self, files: list[Record], *, is_rotated: bool = True) -> None:
         node = self.world.nodes[0]
         for file in files:
-            end = VersionAttributes(
+            expiry = VersionAttributes(
                 expired=True, series=file.series, partners=pack_successors(file.name, self._last)
             )
-            give_input(node, node.core.expire, file, end if is_rotated else VersionAttributes(expired=True))
+            give_input(
+                node, node.core.expire, file, expiry if is_rotated else VersionAttributes(expired=True)
+            )
 
     def restores(self, files: list[Record]) -> bool:
-        ends = "".join(key for key in self.bucket.objects if key.endswith(".withdrawn"))
-        return all(self.bucket.has(file) and file.key.hash.hex() not in ends for file in files)
+        tombstones = "".join(key for key in self.bucket.objects if key.endswith(".withdrawn"))
+        return all(self.bucket.has(file) and file.key.hash.hex() not in tombstones for file in files)
 
 
 @pytest.mark.slow
@@ -217,7 +219,7 @@ def test_step_that_the_user_has_expired_is_not_finished():
     assert len(line.inventory.retained) == 3  # the running uploads
 
 
-def test_ends_are_not_checked_after_every_file_of_the_next_step():
+def test_tombstones_are_not_checked_after_every_file_of_the_next_step():
     line = SlowLine(seconds=3)
     old = line.save(1, ranks=3)
     line.save(2, ranks=30)

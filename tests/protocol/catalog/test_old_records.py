@@ -23,10 +23,8 @@ def idle_calls(count: int, lifetime: int) -> int:
         settings=RARE_PROBES,
         check=False,
     )
-    gone, attrs = (
-        Origin("gone", world.authority),
-        VersionAttributes(1000 * (EPOCH - 2 * DAY), lifetime=lifetime),
-    )
+    gone = Origin("gone", world.authority)
+    attrs = VersionAttributes(1000 * (EPOCH - 2 * DAY), lifetime=lifetime)
     for node in world.nodes:
         node.disk.put_certificate(gone.signer.certificate.der)
     for number in range(count):

@@ -32,7 +32,7 @@ def rumors(linked: bool = True, answered: bool = False, **settings: float) -> Ru
 
 def test_rumor_is_forwarded_immediately_but_not_to_its_sender() -> None:
     out = rumors().spread(RECORDS[0], 0.0, but=PEERS[1])
-    assert out == [Send(PEERS[place], News((RECORDS[0].packed,)), LINK) for place in (0, 2, 3)]
+    assert out == [Send(PEERS[index], News((RECORDS[0].packed,)), LINK) for index in (0, 2, 3)]
 
 
 def test_own_records_that_await_the_next_round_can_be_sent_at_once() -> None:

@@ -93,40 +93,21 @@ def test_only_an_explicit_publication_of_unchanged_bytes_takes_the_name_back() -
     assert author.publish() == again
 
 
+SAVED = VersionAttributes(100_000, 50 * SECOND)
+FOUND = SAVED._replace(preexisting=True)
+
+
 @pytest.mark.parametrize(
     ("theirs", "ours", "counts"),
     [
-        (
-            VersionAttributes(100_000, 50 * SECOND),
-            VersionAttributes(modified_ns=99 * SECOND, preexisting=True),
-            "bob",
-        ),
-        (
-            VersionAttributes(100_000, 50 * SECOND),
-            VersionAttributes(modified_ns=101 * SECOND, preexisting=True),
-            "alice",
-        ),
-        (
-            VersionAttributes(100_000, 50 * SECOND),
-            VersionAttributes(modified_ns=1),
-            "alice",
-        ),  # changed after the first scan
-        (
-            VersionAttributes(),
-            VersionAttributes(modified_ns=101 * SECOND, preexisting=True),
-            "bob",
-        ),  # of an older peer
+        (SAVED, VersionAttributes(modified_ns=99 * SECOND, preexisting=True), "bob"),
+        (SAVED, VersionAttributes(modified_ns=101 * SECOND, preexisting=True), "alice"),
+        (SAVED, VersionAttributes(modified_ns=1), "alice"),  # changed after the first scan
+        # Theirs is of an older peer.
+        (VersionAttributes(), VersionAttributes(modified_ns=101 * SECOND, preexisting=True), "bob"),
         # Both found their file at startup: the newer file wins, regardless of start order.
-        (
-            VersionAttributes(100_000, 50 * SECOND, preexisting=True),
-            VersionAttributes(0, 51 * SECOND, preexisting=True),
-            "alice",
-        ),
-        (
-            VersionAttributes(100_000, 50 * SECOND, preexisting=True),
-            VersionAttributes(0, 49 * SECOND, preexisting=True),
-            "bob",
-        ),
+        (FOUND, VersionAttributes(0, 51 * SECOND, preexisting=True), "alice"),
+        (FOUND, VersionAttributes(0, 49 * SECOND, preexisting=True), "bob"),
     ],
 )
 def test_leftover_does_not_displace_the_version_that_counts(
@@ -142,12 +123,8 @@ def test_leftover_does_not_displace_the_version_that_counts(
 def test_first_scan_after_a_restart_waits_for_the_first_exchange() -> None:
     author = Author(informed=False)
     assert author.machine.next_wakeup() == NEVER
-    assert (
-        author.machine.publish(
-            replace(draft(), attrs=VersionAttributes(modified_ns=1, preexisting=True)), 0.0
-        )
-        == []
-    )
+    leftover = replace(draft(), attrs=VersionAttributes(modified_ns=1, preexisting=True))
+    assert author.machine.publish(leftover, 0.0) == []
     assert author.machine.next_wakeup() == ALONE
     assert author.publish(kind="npz").sequence == 1  # An explicit publication does not wait.
     author.bob_publishes(attrs=VersionAttributes(100_000))

@@ -69,7 +69,7 @@ def test_download_keeps_its_turn_once_when_its_version_is_gone(seed):
     ("first", "second"),
     [
         pytest.param({"attrs": VersionAttributes(offloaded=True)}, {}, id="offloaded"),
-        pytest.param({}, {"metadata": {EPOCH: 2}}, id="begun again"),
+        pytest.param({}, {"metadata": {EPOCH: 2}}, id="recreated"),
         pytest.param({"metadata": {"games_total": 9}}, {"metadata": {"games_total": 1}}, id="fewer games"),
         pytest.param(*[{"name": "best.pth", "kind": "models"}] * 2, id="finished file"),
         pytest.param(

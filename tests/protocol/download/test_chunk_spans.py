@@ -1,4 +1,4 @@
-"""Runs of adjacent chunks: when a sender forms them, and how a receiver accounts for them."""
+"""Spans of adjacent chunks: when a sender forms them, and how a receiver accounts for them."""
 
 from random import Random
 

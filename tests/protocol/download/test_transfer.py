@@ -684,7 +684,7 @@ def test_tiny_files_share_a_slot_and_a_model_still_gets_one() -> None:
     for number in range(200):
         tiny = Manifest(10_000, 2**20, bytes([number]) * 32)
         puller.want(puller.origin.record(tiny, f"{number}.npz", "npz"), A)
-    assert puller.transfer.progress.waiting() == 200 - 9, "the ninth takes the second place"
+    assert puller.transfer.progress.waiting() == 200 - 9, "the ninth takes the second slot"
     puller.want(puller.origin.record(manifest_of(40, "model"), "m.pth", "models"), A)
     assert "models" in [pull.record.kind for pull in puller.transfer.pulls()]
 

@@ -7,9 +7,8 @@ from hypothesis import strategies as st
 
 from ringgossip.protocol.links.rate_limits import TokenBucket
 
-STEPS = st.lists(
-    st.tuples(st.floats(0, 3), st.integers(1, 5000)), min_size=1, max_size=40
-)  # (seconds to wait, bytes to take)
+# Each step is (seconds to wait, bytes to take).
+STEPS = st.lists(st.tuples(st.floats(0, 3), st.integers(1, 5000)), min_size=1, max_size=40)
 
 
 @given(st.floats(1, 1e5), st.floats(0, 1e9), STEPS)

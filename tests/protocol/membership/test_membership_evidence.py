@@ -18,7 +18,7 @@ from ringgossip.protocol.membership.member_table import (
 from ringgossip.protocol.settings import MembershipSettings, ProtocolSettings
 from tests.helpers.member_network import Lab, metadata_of, update_of
 
-CARD = metadata_of("carol")
+METADATA = metadata_of("carol")
 # By default, a reported death of a live member only causes suspicion. Turn that off to test the table itself.
 BELIEVING = ProtocolSettings(MembershipSettings(doubt_deaths=False))
 
@@ -78,7 +78,7 @@ def test_override(before: tuple[int, int], heard: tuple[int, int], overrides: bo
 def test_override_table_is_ordering_by_incarnation_then_state() -> None:
     statements = list(product(range(3), range(4)))
     for (i, a), (j, b) in product(statements, statements):
-        assert MemberEntry(CARD, i, a).is_overridden_by(CARD.boot, j, b) == ((j, b) > (i, a))
+        assert MemberEntry(METADATA, i, a).is_overridden_by(METADATA.boot, j, b) == ((j, b) > (i, a))
 
 
 @given(
@@ -107,5 +107,5 @@ def test_view_is_independent_of_metadata_order(said: list[tuple[str, int, int]])
 
 
 def test_updates_round_trip_and_unknown_states_are_skipped() -> None:
-    packed = update_of(CARD, 7, SUSPECT, b"eve.") + update_of(CARD, incarnation=1, state=9)
-    assert read_updates(packed) == [(CARD.key, 1000, 7, SUSPECT, b"eve.")]
+    packed = update_of(METADATA, 7, SUSPECT, b"eve.") + update_of(METADATA, incarnation=1, state=9)
+    assert read_updates(packed) == [(METADATA.key, 1000, 7, SUSPECT, b"eve.")]

@@ -1,4 +1,4 @@
-"""Node metadata (`Card`): encoding, limits and signature verification."""
+"""`NodeMetadata`: encoding, limits and signature verification."""
 
 from dataclasses import replace
 
@@ -97,9 +97,8 @@ def test_random_bytes_are_refused(data: bytes) -> None:
 
 
 def test_requested_timeout_is_capped_at_a_minute() -> None:
-    assert (
-        make_meta(SIGNER, CLUSTER, MemberMetadata((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
-    )
+    meta = make_meta(SIGNER, CLUSTER, MemberMetadata((), patience=900.0), 1, b"n" * 8, 1)
+    assert meta.facts.patience == 60.0
 
 
 def test_forged_metadata_is_ignored_and_reported_once() -> None:

@@ -105,7 +105,7 @@ def test_each_member_is_probed_once_per_round_including_newcomers() -> None:
         member_table.put(entry_of(metadata_of(f"new-{number}"), 0, ALIVE), 1.0)
     rest = [member_table.next_target(rng) for _ in range(45)]
     assert len(set(rest)) == 45
-    new = [place for place, key in enumerate(rest) if key not in before]
+    new = [index for index, key in enumerate(rest) if key not in before]
     assert min(new) < 10 and max(new) > 35
 
 

@@ -200,8 +200,8 @@ def test_peers_that_share_a_disk_are_one_copy() -> None:
     sharing = [peer(f"nfs-{index}", storage_group="nfs") for index in range(5)]
     census = Census("games", [*sharing, *PLAYERS[:1]], copies=3)
     for key in KEYS[:100]:
-        places = [member.failure_domain for member in census.chosen_backups(key, "away")]
-        assert len(places) == len(set(places)) == 2
+        domains = [member.failure_domain for member in census.chosen_backups(key, "away")]
+        assert len(domains) == len(set(domains)) == 2
 
 
 def test_one_trainer_per_shared_disk_downloads_and_others_name_it() -> None:

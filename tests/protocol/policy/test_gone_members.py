@@ -5,7 +5,7 @@ from ringgossip.simulation.specs import PeerSpec
 from tests.helpers.cores import core, long_world_of, publish_with
 
 
-def test_spreading_forgets_the_refusals_of_forgotten_members():
+def test_target_selection_forgets_the_refusals_of_forgotten_members():
     takes = RuleSettings(want=("games",))
     world = long_world_of(PeerSpec("author"), PeerSpec("first", rules=takes), PeerSpec("second", rules=takes))
     publish_with(world, 0, "games", "g.db", games=100)

@@ -47,7 +47,7 @@ def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     games, model = published(world, 0, "games"), published(world, 0, "models")
     assert (placed(world, games), placed(world, model)) == (["train-1"], ["train-1", "train-2"])
     verdict = wanting_of(core(world, "train-1"), games, "train-2")
-    assert getattr(verdict, "code", "") == "disk", "the others know it from its card"
+    assert getattr(verdict, "code", "") == "disk", "the others know it from its metadata"
     # Between the resume and stop thresholds the disk stays stopped.
     between = DiskUse(110 * GB, 60 * GB)
     world.disk_uses[1] = between

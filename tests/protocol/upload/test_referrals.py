@@ -55,7 +55,7 @@ def ask(
 def test_chunk_is_sent_twice_and_referrals_form_a_tree() -> None:
     content = manifest_of(1, chunk=LARGE)
     machine = holder(content)
-    told = [ask(machine, who, content.root, now=0.1 * place) for place, who in enumerate(PEERS[:8])]
+    told = [ask(machine, who, content.root, now=0.1 * index) for index, who in enumerate(PEERS[:8])]
     assert told[:2] == [(1, []), (1, [])]
     parents = [PEERS.index(one) for given, others in told[2:] for one in others if not given]
     assert parents == [0, 0, 1, 1, 2, 2]

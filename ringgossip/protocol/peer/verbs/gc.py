@@ -22,11 +22,8 @@ def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
     """Return a row for each copy of an artifact that has ended and, with `force`, for the trash."""
     # Remove old versions first. Otherwise an outdated version could be left as the only local one.
     held = sorted(m.inventory.versions(), key=lambda record: record.sequence)
-    ended = [
-        record
-        for record in held
-        if m.ended_versions.unlisted_reason(record) and record not in request.users_files
-    ]
+    unlisted = filter(m.ended_versions.unlisted_reason, held)
+    ended = [record for record in unlisted if record not in request.users_files]
     # Sidecars can go only after their file.
     files = [record for record in ended if not is_bundle(record)]
     sidecar_bundles = [record for record in ended if is_bundle(record)]

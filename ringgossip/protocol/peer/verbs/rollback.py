@@ -1,8 +1,7 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version.
 
 The user names one version, the target. Other files may have to go back with it: the shards that an index
-names, and with `--save` all files that were saved together with it. Each file's sidecars, such as its
-checksum, are one more artifact, called a bundle, which is published just before the file.
+names, and with `--save` the rest of its save. Each file's bundle is published just before that file.
 """
 
 from itertools import chain

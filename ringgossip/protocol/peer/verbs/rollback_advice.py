@@ -1,7 +1,7 @@
 """Why `rollback` has not found a version, and what to type instead.
 
 Users copy names and numbers from `artifacts`, which shows a name with its kind and author, a checkpoint
-as one folder or as single files, and for a deleted name the number of its end.
+as one folder or as single files, and for a deleted name the number of its tombstone.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ def _why_not_in_history(
     ended = yield from versions.ended_versions(m, slot, deadline)
     cause = versions.why_unavailable(m, slot, sequence, ended)
     if any(record.withdrawn and record.sequence == sequence for record in newest_records):
-        cause = "that number is the end of the name, and has no content"
+        cause = "that number marks the name's deletion, and has no content"
     is_unpublished = all(record.sequence < sequence for record in newest_records)
     if is_unpublished:
         return cause

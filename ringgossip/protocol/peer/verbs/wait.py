@@ -64,10 +64,7 @@ def _wait_for_comparison(m: Machines, slot: Slot, deadline: float) -> Task[None]
 
 
 def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[None]:
-    """Request the latest records of a growing file, and wait for them.
-
-    A version in which only the content has changed is routine: most nodes hear of it late, in a batch.
-    """
+    """Request the latest records of a growing file, and wait for them: routine ones would come late."""
     out = m.batches.follow(m.choice.listed(slot), m.tasks.now)
     if out:
         yield Pause(out, m.tasks.now)

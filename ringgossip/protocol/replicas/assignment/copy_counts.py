@@ -4,8 +4,8 @@ A holder is lost. `redundancy/repair.py` then checks the current version of each
 `redundancy/older_version_repair.py` the older versions with data of their own. Both ask here, and
 `offering.py` puts the receivers in order.
 
-Copies are counted by failure domain, without ours. One copy should be outside the author's zone, on a node
-that is not ephemeral (a *lasting* one). Where the two sorts of version differ:
+Copies are counted by failure domain, without ours. One copy should be outside the author's zone, on a lasting
+node. Where the two sorts of version differ:
 
                               current version                  older version
     a holder has              it, or a later one               it, an extract, or its games in other versions

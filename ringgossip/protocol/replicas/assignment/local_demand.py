@@ -1,8 +1,8 @@
 """What this node's own users need, and so how urgent each download is.
 
 A version is of use here if the node's role or `want:` selects it, a `deliver:` folder waits for it, or a user
-has pinned or requested it. Any other version would be a backup copy, which we hold only for the cluster. Its
-download goes last, and only while the disk has room to spare.
+has pinned or requested it. Any other version would be a backup copy. Its download goes last, and only while
+the disk has room to spare.
 """
 
 from collections import Counter
@@ -15,16 +15,8 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.download_order import (
-    SizeClass,
-    lane_of,
-    rank_of,
-)
-from ringgossip.protocol.policy.eligibility import (
-    YES,
-    Eligibility,
-    may_receive,
-)
+from ringgossip.protocol.policy.download_order import SizeClass, lane_of, rank_of
+from ringgossip.protocol.policy.eligibility import YES, Eligibility, may_receive
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.holdings.inventory import Versions

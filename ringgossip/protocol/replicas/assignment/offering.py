@@ -1,12 +1,9 @@
 """Choose the peers that are offered another copy of a version, and send those offers.
 
 A trainer publishes `step-100` under `copies: 2`. Its chosen holders (`Wants.chosen_holder_ids`) download it
-unasked. If copies are still missing, repair or a drain sends other peers an *offer*: an invitation to
-download it.
+unasked. If copies are still missing, repair or a drain invites other peers to download it, by an *offer*.
 
-`copy_counts.py` says which peers could take a missing copy, and this module puts them in order. A zone is a
-group of nodes that may fail together. One copy should be outside the author's zone, on a node that is not
-ephemeral (a *lasting* one).
+`copy_counts.py` says which peers could take a missing copy, and this module puts them in order.
 """
 
 from collections.abc import Collection, Container, Iterable

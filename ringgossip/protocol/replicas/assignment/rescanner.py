@@ -3,8 +3,8 @@
 A change of this node's own settings or disk may affect any record. A change of another member affects only:
 
 - the artifacts that it has published or holds;
-- the *unplaced* ones, which we lack and which have too few replicas. That member may have been chosen to
-  fetch one, and we may be the next in line.
+- those that we lack and that have too few replicas ("unplaced"). That member may have been chosen to fetch
+  one, and we may be the next in line.
 
 So a rented machine that comes and goes costs what it holds, however large the catalog is.
 """

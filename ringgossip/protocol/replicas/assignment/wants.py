@@ -17,18 +17,8 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.census import (
-    WantedBecause,
-    first_match,
-    refusal_code,
-    wanted_by_filter,
-)
-from ringgossip.protocol.policy.eligibility import (
-    CODES,
-    Candidate,
-    Eligibility,
-    Refusal,
-)
+from ringgossip.protocol.policy.census import WantedBecause, first_match, refusal_code, wanted_by_filter
+from ringgossip.protocol.policy.eligibility import CODES, Candidate, Eligibility, Refusal
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import OVERDUE, Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -117,9 +107,8 @@ class Wants:
         if isinstance(verdict, Refusal):
             if verdict.code == "not_wanted" and self._rules.is_outranked_for(peer, record):
                 winner = self._rules.ranking.leading_versions(record)[0]
-                return Refusal(
-                    "not_wanted", f"the version of {winner.origin} outranks it, so {verdict.sentence}"
-                )
+                reason = f"the version of {winner.origin} outranks it, so {verdict.sentence}"
+                return Refusal("not_wanted", reason)
         elif _is_chosen_as_holder(verdict) and self._placement.is_skipped_spot(peer, record):
             return Refusal("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
         return verdict

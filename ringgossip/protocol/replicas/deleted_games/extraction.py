@@ -1,20 +1,16 @@
 """When room is short, replace an old version of a database by just the rows that were deleted from it.
 
-A user deletes 1 % of the rows (*games*) of a 10 GB database. So that those rows are not lost, each holder
-keeps the whole old version, as a *predecessor*. An *extract* (`content/extracts.py`) is a new artifact with
-only the deleted rows, which frees the other 99 %.
+A user deletes 1 % of the games of a 10 GB database. So that they are not lost, each holder keeps the whole
+old version, as a predecessor. An extract (`content/extracts.py`) frees the other 99 %.
 
-1. `begin` chooses a predecessor and its *successor*: the next later version on this node. Each holder makes
-   its own extract, because holders have different successors.
+1. `begin` chooses a predecessor and the next later version on this node (`successor`). Each holder makes its
+   own extract, because holders have different successors.
 2. The caller copies the rows that the successor lacks, verifies and syncs them, and publishes them.
-3. `on_job_succeeded` proposes to remove the predecessor. `Guard`, which checks every removal, requires that
-   the successor and the extract are still here.
+3. `on_job_succeeded` proposes to remove the predecessor. `Guard` requires that the successor and the extract
+   are still here.
 
 A job's progress is not stored. After a crash the predecessor is still there, and the job starts again with
 the same name for its extract.
-
-In this file, an artifact's *visible* version is the newest complete one on this node. An artifact is *listed*
-until it *ends*: it expires, is withdrawn, or its author is retired.
 """
 
 from collections.abc import Callable
@@ -79,7 +75,7 @@ class Extraction:
         *,
         guard: Guard,
         may_publish: Callable[[str, str], bool],
-        end: Callable[[Record, VersionAttributes, float], Out],
+        end_artifact: Callable[[Record, VersionAttributes, float], Out],
         caught_up: Callable[[], bool],
     ) -> None:
         self._context = context
@@ -88,7 +84,7 @@ class Extraction:
         self._versions = context.versions
         self._guard = guard
         self._may_publish = may_publish
-        self._end_artifact = end
+        self._end_artifact = end_artifact
         self._caught_up = caught_up
         self._failures: dict[Record, _Failure] = {}
         self._stuck: dict[Record, str] = {}  # predecessor whose room we need -> why it cannot be extracted
@@ -220,9 +216,8 @@ class Extraction:
     def _can_wait(self, record: Record, refused: list[Record]) -> bool:
         """Return whether to put off the extraction of a predecessor until its database's cooldown is over.
 
-        A program may keep a rolling window: each version deletes the oldest games, and adds at least as many
-        (`hidden_deletions.py`). One predecessor then also has the games that the next versions will delete.
-        If we extracted it at once, the next version would only make us keep another whole copy.
+        In a rolling window (`hidden_deletions.py`), one predecessor also has the games that the next versions
+        will delete. If we extracted it at once, the next version would only make us keep another whole copy.
 
         `refused` are the downloads that wait for room. If there are any, we normally extract at once.
         """
@@ -346,7 +341,7 @@ class Extraction:
         )
         return [problem("predecessors_kept", text, _REMEDY)]
 
-    # --- the end of an extract --------------------------------------------------------------------
+    # --- ending an extract ------------------------------------------------------------------------
 
     def end_outdated_extracts(self, now: float) -> Out:
         """Withdraw or expire each extract of ours if the version that it was made from has ended.

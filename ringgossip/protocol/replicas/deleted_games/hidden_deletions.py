@@ -1,14 +1,12 @@
 """Decide whether to keep the old version of a database when new rows hide that others were deleted.
 
-*Games* are the rows of a SQLite database, or the lines of a JSON Lines file. A program deletes its 100 oldest
-games and adds 100 new ones. The total has not fallen, so this *clean-up* is *hidden*; only the author's
-signed count of deletions (`deleted_between`) shows it. A rolling window does that in every version, so such a
-version is treated as continuing the one before it (`content/descent.py`), and is sent and applied as cheaply
-as any other.
+A program deletes its 100 oldest games and adds 100 new ones. The total has not fallen, so only the author's
+signed count of deletions (`deleted_between`) shows this clean-up. A rolling window does that in every
+version, so such a version is treated as continuing the one before it (`content/descent.py`), and is sent and
+applied as cheaply as any other.
 
-The download then replaces the holder's *visible* version, its newest complete one, and the 100 games would be
-lost. To save them, the holder can keep the replaced version as a *predecessor*. It may later shrink that to
-an *extract*: a small database with only the deleted games. It decides just before the replacement:
+The download then replaces the holder's visible version, and the 100 games would be lost. Just before that,
+the holder decides whether to keep the replaced version as a predecessor, which may become an extract:
 
 | situation | the replaced version |
 |---|---|
@@ -161,9 +159,9 @@ class HiddenDeletions:
     def consider_offer(self, offered: Record, newest: Record) -> str:
         """Return the code with which a collector declines another holder's predecessor; empty to accept it.
 
-        A *collector* is a node that merges the games of all databases into one. Holders of a rolling window
-        keep different versions for the same games, so most offers add nothing. A collector needs one only if
-        it missed games while it was offline, and accepts none that would take the room for new games.
+        Holders of a rolling window keep different versions for the same games, so most offers add nothing. A
+        collector needs one only if it missed games while it was offline, and accepts none that would take the
+        room for new games.
 
         Also sets or clears the warning that the offered games were not kept for lack of room.
         """

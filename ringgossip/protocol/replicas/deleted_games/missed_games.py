@@ -1,8 +1,8 @@
 """Track the games that were deleted before this node received them, and word the warning about lost games.
 
-*Games* are the rows of a database. We hold version 10 of a rolling window, go offline, and next get version
-40. Games that were added and deleted in between are in neither: that is a *gap*. It narrows or closes when
-another holder sends us a version from within it. `hidden_deletions.py` reports each download here.
+We hold version 10 of a rolling window, go offline, and next get version 40. Games that were added and deleted
+in between are in neither. This gap narrows or closes when another holder sends us a version from within it.
+`hidden_deletions.py` reports each download here.
 """
 
 from typing import Final, NamedTuple

@@ -1,17 +1,16 @@
 """Find and remove the kept old versions of databases whose rows are all in other versions on this node.
 
-A user deletes rows (*games*) from `games.db`, so holders keep the version before as a *predecessor*, such as
-`games.db@7`. If the user puts the rows back, or `games.db@3` has them too, that copy is redundant.
+A user deletes games from `games.db`, so holders keep the version before as a predecessor, such as
+`games.db@7`. If the user puts the games back, or `games.db@3` has them too, that copy is redundant.
 
-Each round compares the predecessors with the *visible* version (the newest complete one here), with each
-other, and with the author's files of other names (`rotated_files.py`). JSON Lines and the kind `files` are
-compared as bytes: such a predecessor is redundant if another version begins with it. A round only proposes
-removals. `Guard` checks each against the *claims* on the copy: the reasons to keep it, such as a pin.
+Each round compares the predecessors with the visible version, with each other, and with the author's files of
+other names (`rotated_files.py`). JSON Lines and the kind `files` are compared as bytes: such a predecessor is
+redundant if another version begins with it. A round only proposes removals, which `Guard` checks.
 
 If a predecessor must stay, the comparison yields a *witness*: one game that no other version has. Later
 rounds look up only that game, and only in new versions, instead of reading a large database again.
 
-An *offloaded* version is never compared: its author deleted the file, and relies on the cluster to keep it.
+An offloaded version is never compared, because its author relies on the cluster to keep it.
 """
 
 from collections.abc import Generator
@@ -171,7 +170,7 @@ class RedundantPredecessors:
         `siblings` are the predecessors to compare it with. `is_recent` says that it is among the newest few.
 
         A name whose file is recreated every hour never expires, as each version restarts its lifetime. So an
-        earlier file, or a predecessor of JSON Lines, is *outlived* once it is itself older than the lifetime.
+        earlier file, or a predecessor of JSON Lines, is outlived once it is itself older than the lifetime.
         """
         visible = self._versions.visible(record.key)
         if visible is None or not self._inventory.holds(record):

@@ -1,9 +1,8 @@
 """Find files under other names that may make a kept old version redundant.
 
-When a file of *games* (rows of SQLite, or lines of JSON Lines) is replaced by other content, holders keep its
-old version as a *predecessor*, so that no game is lost. But a log rotation moves `g.jsonl` to `g.jsonl.1`,
-then to `g.jsonl.2`, and so on, and thus replaces the content of every name. Without this search, a holder
-would keep the same games once for each of those names.
+When a file of games is replaced by other content, holders keep a predecessor. But a log rotation moves
+`g.jsonl` to `g.jsonl.1`, then to `g.jsonl.2`, and so on, and thus replaces the content of every name. Without
+this search, a holder would keep the same games once for each of those names.
 """
 
 from bisect import bisect_left

@@ -1,12 +1,11 @@
 """Let a slow node finish a checkpoint that later ones replace during its download.
 
-A trainer writes `step-100.pth`, `step-200.pth` and so on: a *series*. Each checkpoint *expires by count* when
-later ones replace it, under `newest: N` or in a folder that is shared with `mirror`. An expiry normally
-cancels the download. So a node that downloads more slowly than the trainer writes would never get any.
+A trainer writes `step-100.pth`, `step-200.pth` and so on. Under `newest: N` or in a mirror, each expires by
+count when later ones replace it. An expiry normally cancels the download. So a node that downloads more
+slowly than the trainer writes would never get any.
 
-Therefore one expired *save* per series may finish, for as long as its downloads progress. A save is the files
-that a program wrote together, such as a model and its optimizer. `removal/guard.py` makes the sources keep
-those files during the download, and makes this node keep them until it has a newer checkpoint.
+Therefore one expired save per series may finish, for as long as its downloads progress. The guard makes the
+sources keep those files during the download, and this node until it has a newer checkpoint.
 """
 
 from collections.abc import Callable

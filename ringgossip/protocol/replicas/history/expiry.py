@@ -9,14 +9,7 @@ this peer was down. What a mirror has ended is set aside first (`undo_copies.py`
 While no member has sent its clock, ours alone decides one thing, which deletes nothing: a version that it
 calls expired is downloaded only on request (`Rules.has_unconfirmed_expiry`).
 
-Terms:
-
-- A *series* is the checkpoints that replace each other, such as `step-100.pth` and `step-200.pth`.
-- A *claim* is a reason to keep a copy, such as a pin. The *guard* checks each removal against the claims.
-- A *mirror* is a shared folder whose deletions are replicated too.
-- *Sidecars* are small files that accompany a model. They are published together as one *bundle*.
-- A *sweep* is one pass over our copies that removes the expired ones.
-- A copy that is *set aside* is no longer delivered, but stays on disk for `rollback`.
+A *sweep* is one pass over our copies that removes the expired ones.
 """
 
 from collections.abc import Callable
@@ -227,9 +220,8 @@ class Expiry:
     def _has_listed_successor(self, record: Record) -> bool:
         """Return whether the chain of a deleted checkpoint's successors leads to a listed artifact.
 
-        The record that ends `step-100` names `step-200` as its successor, whose end names `step-300`. Of
-        several successors we follow the first, which is the largest. A reused name can make the chain a
-        cycle.
+        The tombstone of `step-100` names `step-200`, whose tombstone names `step-300`. Of several successors
+        we follow the first, which is the largest. A reused name can make the chain a cycle.
         """
         visited = set()
         newest = self._catalog.get(record.key)

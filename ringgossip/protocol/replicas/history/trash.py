@@ -1,10 +1,8 @@
 """The trash: keep the overwritten and deleted files of shared folders for a week, within one budget.
 
-A trainer saves `step-300.pth` and deletes `step-100.pth` from its *mirror*, a shared folder whose deletions
-are replicated too. The name has then *ended*, and the catalog calls it *unlisted*, as it does after an
-expiry, a withdrawal or the author's retirement. Readers no longer see the file, but the user may want it back
-tomorrow. So our replica comes here instead of being deleted, once it has no *claim* left: no reason to stay
-in the inventory, such as a pin or a running download. So does an overwritten version of `best.pth`.
+A trainer saves `step-300.pth` and deletes `step-100.pth` from its mirror. Readers no longer see the file, but
+the user may want it back tomorrow. So our replica comes here instead of being deleted, once it has no claim
+left. So does an overwritten version of `best.pth`.
 
 A version in the trash keeps its file and its row in the index, but leaves the inventory. So it is not
 announced, served, delivered, repaired, uploaded or counted, and ten thousand of them slow no other rule
@@ -19,11 +17,7 @@ the trash and in the inventory.
 | barred | yes | no, and may not enter | deleted when its last claim ends |
 
 The author decides which versions may be kept (`VersionAttributes.history_from`), and `trash_order.py` which
-go first. A *save*, the files that a program wrote together, is deleted whole. The manual's "history" is the
-trash plus the copies that `undo_copies.py` keeps outside the budget.
-
-A `Record` is the signed description of one version: `key` names the artifact, `origin` is its author,
-`sequence` the version number, and `root` the hash of the content.
+go first. A save is deleted whole.
 """
 
 from collections.abc import Iterable, Iterator
@@ -273,7 +267,7 @@ class Trash:
         return out
 
     def on_record_superseded(self, newest: Record, before: Record | None) -> Out:
-        """Handle the catalog replacing `before` by `newest`, which is a new version or the end of the name.
+        """Handle the catalog replacing `before` by `newest`, which is a new version or a tombstone.
 
         Note when our copy ceased to be current, and delete the artifact's versions in the trash that may no
         longer be kept. A `withdraw` by the user deletes them; a deletion from a mirror does not.

@@ -1,7 +1,7 @@
 """The limits on the trash: a week, `keep:`, `quota:`, its budget, a number of files, and the disk's room.
 
-Under `keep:` and `quota:`, the trash gets only what the other replicas leave. A limit judges whole *saves*:
-the files that a program wrote together. `trash_order.py` chooses those that go, and `trash.py` deletes them.
+Under `keep:` and `quota:`, the trash gets only what the other replicas leave. A limit judges whole saves.
+`trash_order.py` chooses those that go, and `trash.py` deletes them.
 """
 
 from collections.abc import Collection, Iterator

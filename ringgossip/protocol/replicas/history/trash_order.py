@@ -1,10 +1,7 @@
 """Decide which saves are deleted from the trash when a limit is reached. File names play no part.
 
-The trash (`trash.py`) keeps overwritten and deleted files, as part of what the manual calls the *history*. A
-*save* is the files that a program wrote together, such as a model and its optimizer. It is deleted whole.
-
-The save with the greatest *cost* goes first: bytes * time in the history / time for which it was current.
-So a model that stood for a month outlasts a thousand checkpoints that stood for minutes.
+A save goes whole, the costliest first: bytes * time in the history / time for which it was current. So a
+model that stood for a month outlasts a thousand checkpoints that stood for minutes.
 
 An author signs those times itself. So the saves of an author that may not publish models, such as a rented
 player, go before all others, whatever they cost.
@@ -23,7 +20,7 @@ _MIN_CURRENT_MS: Final = 1000  # Signed times may be equal, or even out of order
 
 @dataclass(slots=True, eq=False)
 class EndedSave:
-    """Files of one author and kind that were saved together, and *ended* (overwritten or deleted) at once."""
+    """Files of one author and kind that were saved together, and overwritten or deleted at once."""
 
     ended_at: int  # Unix milliseconds, as signed by the author
     files: dict[Record, None] = field(default_factory=dict)

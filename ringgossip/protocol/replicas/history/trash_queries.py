@@ -1,13 +1,13 @@
 """List the overwritten and deleted versions that members still have, and make one downloadable again.
 
-A user wants yesterday's `model.pth` back. Its holders have moved that version to their *trash* (`trash.py`),
-which is most of what the manual calls the history. Nodes do not announce the contents of their trash, so the
-user's command sends a query (`HistoryWanted`) to every linked member. There are two sorts of query:
+A user wants yesterday's `model.pth` back. Its holders have moved that version to their trash (`trash.py`).
+Nodes do not announce the contents of their trash, so the user's command sends a query (`HistoryWanted`) to
+every linked member. There are two sorts of query:
 
-- A *listing* returns one row for each version. Rows are unsigned, so they only inform the user.
-- A *recall* selects versions of one name, by `sequence` (the version number) or by a publication time `near`.
-  The holder *leases* them, which keeps them for ten minutes, and announces them like any older version. The
-  requester can then get their signed records and download them (`holdings/older_version_lookup.py`).
+- A listing returns one row for each version. Rows are unsigned, so they only inform the user.
+- A *recall* selects versions of one name, by `sequence` or by a publication time `near`. The holder leases
+  them for ten minutes, and announces them like any older version. The requester can then get their signed
+  records and download them (`holdings/older_version_lookup.py`).
 
 A query is a listing if both `sequence` and `near` are 0.
 """
@@ -189,10 +189,7 @@ class TrashQueries:
         return keys
 
     def _matches_in_inventory(self, query: HistoryWanted) -> Iterator[Record]:
-        """Yield the matching versions that were overwritten or deleted, but that we keep outside the trash.
-
-        Such a version has a claim: a reason to keep it, such as a pin or a lease.
-        """
+        """Yield the matching overwritten or deleted versions that a claim keeps outside the trash."""
         held: Iterable[Record]
         if query.name:
             held = (

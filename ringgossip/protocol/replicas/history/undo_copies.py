@@ -1,27 +1,21 @@
 """Keep a model's previous files, so that a bad save or a mistaken deletion can be undone.
 
-A trainer overwrites `best.pth` with a broken model, or deletes `step-100.pth` from a *mirror* (a shared
-folder whose deletions are replicated too). Its node cannot know whether that was a mistake, so it marks the
-change as `VersionAttributes.undoable`. Each node that had received the old file then keeps it as an *undo
-copy*, for `versions`, `wait --version` and `rollback`. An undo copy is one of two things:
+A trainer overwrites `best.pth` with a broken model, or deletes `step-100.pth` from a mirror. Its node cannot
+know whether that was a mistake, so it marks the change as `VersionAttributes.undoable`. Each node that had
+received the old file then keeps it as an *undo copy*, for `versions`, `wait --version` and `rollback`. An
+undo copy is one of two things:
 
 - An overwritten version. `holdings/inventory.py` chooses these (`Claim.UNDO`): the previous version of each
   name, the version that an older file replaced, and the last version before each of the author's latest
   restarts (`protocol/catalog/reverted_models.py`).
-- A deleted file. The author announces the deletion with an *end*: a record that has `withdrawn` set. We then
-  *set aside* our copy: it stays in the store, but is no longer delivered. When the trainer later deletes
-  `step-200.pth`, that file *displaces* `step-100.pth` as the undo copy of their *series* (the checkpoints
-  that replace each other).
+- A deleted file. When its tombstone arrives, we set our copy aside. When the trainer later deletes
+  `step-200.pth`, that file displaces `step-100.pth` as the undo copy of their series.
 
-An undo copy is also removed a week after the change, when other trainers have outranked its author
-(`policy/outranked_versions.py`), or when the disk, a quota or `keep:` needs its room. It may then go into the
-trash (`trash.py`).
+An undo copy is also removed a week after the change, when its author is outranked, or when the disk, a quota
+or `keep:` needs its room. It may then go into the trash (`trash.py`).
 
 Undo copies stay in the inventory, are announced to peers, and need no budget. The trash goes further back,
 but is unannounced and has a budget. The manual calls both "history".
-
-Below, a *save* is the files that a program wrote together, such as a model and its optimizer. The *visible*
-version of a name is the newest complete one on this node.
 """
 
 from collections.abc import Iterator
@@ -48,7 +42,7 @@ _DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
 _INTERVAL: Final = 30.0  # seconds between routine checks
 _COPIES_OF_NEXT_SAVE: Final = 2  # The next save needs room for a replica and for a delivered copy.
 _DELETE_ROW: Final = 0  # stored in place of a sequence, it deletes the artifact's row of flags
-ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
+ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the tombstones of one deletion
 _SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for one save, if no record says so
 
 
@@ -75,10 +69,7 @@ class _Findings(NamedTuple):
 
 
 class UndoCopies:
-    """The state machine that sets deleted checkpoints aside, and decides when to remove any undo copy.
-
-    It only proposes a removal. `guard` checks that against other reasons to keep the copy, such as a pin.
-    """
+    """The state machine that sets deleted checkpoints aside, and proposes the removal of any undo copy."""
 
     def __init__(self, context: Context, *, guard: Guard, keep: KeepRules) -> None:
         self._context = context
@@ -94,11 +85,11 @@ class UndoCopies:
     def restore(self, flags: flag_rows.FlagRows) -> None:
         """Load what is set aside, so that it is not delivered again. Restore the catalog and copies first."""
         for key, sequence in flag_rows.set_aside(flags).items():
-            end = self._catalog.get(key)
-            if end is None or end.sequence != sequence:
+            tombstone = self._catalog.get(key)
+            if tombstone is None or tombstone.sequence != sequence:
                 continue  # The row is not about the name's newest record.
             if self._versions.visible(key) is not None:
-                self._ended_versions.set_aside[key] = end
+                self._ended_versions.set_aside[key] = tombstone
         if self.copies():
             self.schedule_check(self._context.started_at)
 
@@ -117,36 +108,34 @@ class UndoCopies:
     def remove_or_set_aside(self, removal: RemoveCopy, now: float) -> Out:
         """Carry out an expiry that the guard allows: remove the copy, or set it aside.
 
-        A trainer deletes `step-100.pth` from its mirror. Our copy is set aside: it disappears from delivery
-        folders, but `rollback` can bring it back. A deleted file that is no undo copy is set aside too, if a
-        user has just requested it (`is_leased`). A file that a retention rule has expired is removed.
+        If a trainer deletes `step-100.pth` from its mirror, our copy is set aside. One that is no undo copy
+        is set aside too, if it is leased. A file that a retention rule has expired is removed.
         """
         record = removal.record
-        end = self._catalog.get(record.key)
-        if end is None or not self._catalog.has_history(end):
+        tombstone = self._catalog.get(record.key)
+        if tombstone is None or not self._catalog.has_history(tombstone):
             return [removal]
         if self._versions.visible(record.key) != record:
             return [removal]  # Only our newest copy of a name is set aside.
-        if not self._qualifies_as_undo_copy(record, end) and not self._versions.is_leased(record):
+        if not self._qualifies_as_undo_copy(record, tombstone) and not self._versions.is_leased(record):
             return [removal]
-        self._ended_versions.set_aside[record.key] = end
-        # A pledge is our promise to another node, such as a draining trainer, to keep a copy for ten minutes.
-        # If it stayed in force, the checkpoints that this trainer deletes would pile up here.
+        self._ended_versions.set_aside[record.key] = tombstone
+        # If our pledges to a draining trainer stayed in force, the checkpoints that it deletes would pile up.
         self._guard.end_pledge(record)
         self.schedule_check(now)
         return [
-            flag_rows.store_set_aside(record.key, end.sequence),
+            flag_rows.store_set_aside(record.key, tombstone.sequence),
             Emit(ArtifactSetAside(record.key.text, record.sequence)),
         ]
 
-    def _qualifies_as_undo_copy(self, record: Record, end: Record) -> bool:
-        """Return whether our copy of a deleted file qualifies as an undo copy. `end` is its deletion.
+    def _qualifies_as_undo_copy(self, record: Record, tombstone: Record) -> bool:
+        """Return whether our copy of a deleted file qualifies as an undo copy.
 
         An author normally keeps none, since its copy is the very file that the user has deleted. It does if
         two trainers each save a part of every checkpoint. The other trainer may have the only replica of our
         part of `step-100`. If its machine were lost while saving `step-200`, neither would be complete.
         """
-        if not end.is_undoable_tombstone:
+        if not tombstone.is_undoable_tombstone:
             return False
         if is_bundle(record):
             # A bundle packs a model's sidecars, such as its checksum. It stays for as long as the model does.
@@ -266,14 +255,14 @@ class UndoCopies:
     def _displaced_copies(self) -> set[Record]:
         """Return the copies that are set aside, except the last deleted checkpoint of each author's series.
 
-        The end states the series. If a user deletes `best.pth` and no complete save replaces it, the author
-        gives that file a series of its own, so that no later deletion displaces it.
+        The tombstone states the series. If a user deletes `best.pth` and no complete save replaces it, the
+        author gives that file a series of its own, so that no later deletion displaces it.
         """
         by_author_and_series: dict[tuple[str, int], list[Record]] = {}
         for record in self._set_aside_copies():
-            end = self._ended_versions.set_aside[record.key]
-            if self._qualifies_as_undo_copy(record, end):
-                by_author_and_series.setdefault((record.origin, end.series), []).append(record)
+            tombstone = self._ended_versions.set_aside[record.key]
+            if self._qualifies_as_undo_copy(record, tombstone):
+                by_author_and_series.setdefault((record.origin, tombstone.series), []).append(record)
         staying: set[Record] = set()
         for ended in by_author_and_series.values():
             staying.update(self._last_checkpoint(ended))
@@ -283,8 +272,7 @@ class UndoCopies:
         """Return the files of the checkpoint that ended last; of several that ended at once, the newest.
 
         `ended` are the set-aside files of one author's series. A user deletes steps 100 and 200 with one
-        command: the result is the files of step 200. An empty marker, such as `DONE`, decides only if there
-        is nothing else.
+        command: the result is the files of step 200. A marker decides only if there is nothing else.
         """
         ended_at = {record: self._ended_versions.set_aside[record.key].attrs.published_at for record in ended}
         last_ended_at = max(ended_at[record] for record in _prefer_non_markers(ended))
@@ -293,10 +281,7 @@ class UndoCopies:
         return self._saved_with(newest, ended_last)
 
     def _saved_with(self, newest: Record, files: list[Record]) -> list[Record]:
-        """Return those of `files` that belong to the save of `newest`.
-
-        A record's partners are the files that it was saved with.
-        """
+        """Return those of `files` that belong to the save of `newest`."""
         if not newest.attrs.partners:
             # Release 0.6.0 names no partners of new files, so compare the files' times.
             earliest = _series_time(newest) - _SAVED_TOGETHER

@@ -163,8 +163,7 @@ class AbsentHolders:
     def _may_return(self, peer: PeerId) -> bool:
         """Return whether a member is absent, and nothing shows that it has left permanently.
 
-        We do not expect it back if it is ephemeral (a spot instance), if it was drained (it handed its data
-        over so that its machine could be destroyed), or if its certificate was revoked.
+        We do not expect it back if it is ephemeral, if it was drained, or if its certificate was revoked.
         """
         if peer in self._membership.alive():
             return False

@@ -1,15 +1,11 @@
 """Claims: the reasons for which this node holds a copy, and the one table of what may override them.
 
-A user pins a model, and the model then expires. The pin is a *claim*: a reason to keep the copy. The expiry
-is a *cause*: a reason to remove it. A removal goes ahead only if `OVERRIDES` lets its cause override every
-claim on the copy. No row lets `Cause.EXPIRED` override `Claim.PINNED`, so this model stays. Likewise, a new
-claim blocks every removal until a row names it, and a new cause removes nothing that is claimed.
+A pinned model expires. A removal goes ahead only if `OVERRIDES` lets its cause override every claim on the
+copy. No row lets `Cause.EXPIRED` override `Claim.PINNED`, so this model stays. Likewise, a new claim blocks
+every removal until a row names it, and a new cause removes nothing that is claimed.
 
 `removal/claim_finder.py` finds the claims on a copy. `removal/causes.py` checks that the cause is true: that
 the artifact has expired, or that enough other nodes have pledged their copies.
-
-An artifact is *listed* until it *ends*: it expires, is withdrawn, or its author is retired. *Games* are the
-rows of a database, or the lines of a JSON Lines file.
 """
 
 from enum import auto
@@ -27,12 +23,11 @@ class Claim(Flag):
     # Promises to a user or to another node.
     PINNED = auto()
     REVOKED_GAMES = auto()
-    # A retired node's *extract*: a small database with only the rows that were deleted from another one.
-    OTHERS_GAMES = auto()
-    OFFLOADED = auto()  # The author deleted the file, and relies on the cluster to keep it.
+    OTHERS_GAMES = auto()  # a retired node's extract
+    OFFLOADED = auto()
     RENAMED = auto()
-    LAST_OF_SERIES = auto()  # A *series* is checkpoints that replace each other: `step-100`, `step-200`.
-    SIDECARS = auto()  # small files that accompany a model
+    LAST_OF_SERIES = auto()
+    SIDECARS = auto()
     PLEDGED = auto()
 
     # Work in progress.
@@ -44,12 +39,12 @@ class Claim(Flag):
     EARLIER_ARRIVING = auto()
 
     # The copy's position among the versions of its artifact.
-    SET_ASIDE = auto()  # It was deleted from a *mirror*: a shared folder whose deletions are replicated too.
+    SET_ASIDE = auto()  # It was deleted from a mirror.
     UNDO = auto()
     # One of the last N versions under `versions: N`. This is not the manual's "history", which consists of
     # `UNDO`, `SET_ASIDE` and the unclaimed versions in `history/trash.py`.
     LAST_VERSIONS = auto()
-    PREDECESSOR = auto()  # an older version, such as a database from before some of its rows were deleted
+    PREDECESSOR = auto()
     ONLY_ONE_LEFT = auto()
     NEWEST = auto()
 
@@ -122,7 +117,7 @@ OVERRIDES: Final = (
     Exemption(
         (Cause.FORCED_GC,),
         Claim.OFFLOADED | Claim.RENAMED | Claim.LAST_OF_SERIES | Claim.SIDECARS,
-        "These outlast the end of their name. Without `--force`, nothing would ever free their space.",
+        "These stay after their name has ended. Without `--force`, nothing would ever free their space.",
     ),
     Exemption(
         (Cause.FORCED_GC,),
@@ -183,7 +178,7 @@ OVERRIDES: Final = (
     Exemption(
         (Cause.SUPERSEDED,),
         Claim.RENAMED | Claim.LAST_OF_SERIES | Claim.SIDECARS | Claim.REVOKED_GAMES | Claim.OTHERS_GAMES,
-        "The name ends while a node downloads a superseded version. What outlasts the end is the successor.",
+        "The name ends while a node downloads a superseded version. What outlasts that is the successor.",
     ),
     Exemption(
         (Cause.SUPERSEDED, Cause.UNDO_OVER),

@@ -1,20 +1,14 @@
 """Whether a version that this node holds has ended, and how.
 
-An *artifact* is one name of one kind and author, such as node A's `games.db`; "the name" below means the
-same. Each publication is a *version* of it, with a sequence number and a signed `Record`. Many versions can
-be states of one growing *file*. If A deletes that file and creates another, one name has had two files.
+Many versions of node A's `games.db` can be states of one growing file. If A deletes that file and creates
+another, one name has had two files.
 
-An artifact has *ended*, or is *unlisted*, once it has expired, was withdrawn, or its author was *retired*:
-removed from the cluster by a signed order against that node or its join token. The catalog records that only
-for the artifact's newest version. Older versions usually end together with it, but there are two exceptions:
+The catalog records an expiry, a withdrawal or the retirement of an author (or of its join token) only for an
+artifact's newest version. Older versions usually end together with it, but there are two exceptions:
 
-- We hold version 9 of a database, and version 4 as a *predecessor*: an older version that is kept because
-  later ones may lack some of its data. Version 4 can end alone, by age or by `withdraw --up-to 5`. That
-  command sets `attrs.since` in the newest record: the last sequence that was withdrawn or has expired.
-- An author has *offloaded* `model.pth`: it deleted the file, and relies on the cluster to keep it. If another
-  `model.pth` is published later and expires, the offloaded version can stay.
-
-An artifact expires by age, or because its author signs a record that says so, as for a rotated checkpoint.
+- Predecessor 4 of a database can end alone, by age or by `withdraw --up-to 5`. That command sets
+  `attrs.since` in the newest record: the last sequence that was withdrawn or has expired.
+- An author has offloaded `model.pth`. If a later `model.pth` expires, the offloaded version can stay.
 
 "Withdrawn" has three uses:
 
@@ -40,7 +34,7 @@ SUPERSEDED: Final = "superseded"
 
 
 class EndedVersions:
-    """Read-only queries about the ends of versions."""
+    """Read-only queries about ended versions."""
 
     def __init__(
         self, catalog: Catalog, flags: PersistedFlags, versions: Versions, caught_up: Callable[[], bool]
@@ -50,7 +44,7 @@ class EndedVersions:
         self._flags = flags
         self._versions = versions
         self._caught_up = caught_up
-        # The expired names whose copy `history/undo_copies.py` still keeps, each with the record of its end.
+        # The expired names whose copy `history/undo_copies.py` still keeps, each with its tombstone.
         self.set_aside: dict[ArtifactKey, Record] = {}
 
     def is_set_aside(self, key: ArtifactKey) -> bool:
@@ -118,9 +112,8 @@ class EndedVersions:
         if newest is None or self.unlisted_reason(record) is not Unlisted.EXPIRED:
             return False
         # If we are the author and ended the name ourselves, we cannot have missed a newer version.
-        is_own_tombstone = (
-            newest.withdrawn and self._versions.is_ours(newest) and self._versions.is_ours(record)
-        )
+        is_ours = self._versions.is_ours
+        is_own_tombstone = newest.withdrawn and is_ours(newest) and is_ours(record)
         return is_own_tombstone or self._caught_up()
 
     def is_expired_earlier_file(self, record: Record) -> bool:
@@ -164,9 +157,8 @@ class EndedVersions:
         """Return whether a version was offloaded, and a later file of its name has expired or was renamed.
 
         `unlisted_reason` reports such a version as ended, with its name. But the cluster may have the only
-        copies of it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). It applies
-        only to a version that is pinned, or has neither a lifetime nor a series of its own
-        (`outlasts_expiry`).
+        copies of it, so `removal/guard.py` uses this to go on protecting it (`Claim.OFFLOADED`). The version
+        must be pinned, or have neither a lifetime nor a series of its own (`outlasts_expiry`).
         """
         newest = self._catalog.get(record.key)
         if newest is None or not outlasts_expiry(record, newest):
@@ -175,8 +167,6 @@ class EndedVersions:
 
     def source_state(self, extract: Record) -> Unlisted:
         """Return how the version from which an extract was made has ended.
-
-        An *extract* is a small database with only the rows of a predecessor that the next version lacks.
 
         The result is `Unlisted.NO` if the source is listed, unknown, or only renamed. It is also `NO` if
         the extract or its source is pinned here, and for a record that is no extract.

@@ -1,19 +1,18 @@
 """The inventory: which versions this peer holds, and which of them supersede which.
 
-A `Record` describes one version: `key` names the artifact, `origin` is its author, `sequence` the version
-number, and `root` the hash of the content. `Inventory` is the table of our copies by root, which uploads,
-downloads and the replica map share. Several versions, names or authors may have the same root.
+`Inventory` is the table of our copies by root, which uploads, downloads and the replica map share. Several
+versions, names or authors may have the same root.
 
-`Versions` decides what happens to version 7 of a file when version 8 arrives. 8 becomes *visible*: it is the
-newest complete version here, and takes the file's name. 7 is stored as `name@7`, and is one of two things:
+`Versions` decides what happens to version 7 of a file when version 8 arrives. 8 becomes visible, and takes
+the file's name. 7 is stored as `name@7`, and is one of two things:
 
-- A *predecessor*, if 8 may lack some of its data: say, a user deleted rows (*games*) from a database.
-- Otherwise *superseded*. It is dropped once it has no *claim*, or reason to stay (`claims.py`).
+- A predecessor, if 8 may lack some of its data: say, a user deleted games from a database.
+- Otherwise superseded. It is dropped once it has no claim (`claims.py`).
 
 This file finds the claims that follow from the order of the versions, and from requests for them:
 
 - `LAST_VERSIONS`: it is among the last N versions, which its author has holders keep with `versions: N`.
-- `UNDO`: it is a *previous version*, kept so that `rollback` can undo a bad save (`history/undo_copies.py`).
+- `UNDO`: it is a previous version, kept so that `rollback` can undo a bad save (`history/undo_copies.py`).
 - `LEASED`: it was requested in the last ten minutes.
 
 `removal/guard.py` adds the rest, such as pins.
@@ -126,7 +125,7 @@ class Inventory:
         return list(self._complete.get(root, ()))
 
     def of_series(self, series: int) -> list[Record]:
-        """Return every version held of a series: names that replace each other, like `step-1`, `step-2`."""
+        """Return every version held of a series."""
         return list(self._series.get(series, ()))
 
     def count(self) -> int:
@@ -482,10 +481,7 @@ class Versions:
         return any(coming.root == record.root for coming in expected) and not self.claims_on(record)
 
     def staying_version(self, entry: bytes) -> Record | None:
-        """Return the exact version that an entry names, if it is held and not about to be dropped.
-
-        An entry names a version in messages: 32 bytes of key hash, 8 of sequence, and 32 of root.
-        """
+        """Return the exact version that an entry names, if it is held and not about to be dropped."""
         key_hash = entry[:32]
         sequence = int.from_bytes(entry[32:40], "big")
         root = entry[40:]

@@ -66,8 +66,8 @@ class OlderRecords:
     def fetchable_sequences(self, key: ArtifactKey) -> range:
         """Return the sequences that users can fetch: those since the artifact's last withdrawal or expiry.
 
-        Renaming the file does not discard its history. Nor does deleting it from a mirror (a shared folder
-        whose deletions are replicated), even if it is saved again: `attrs.history_from` then gives the start.
+        Renaming the file does not discard its history. Nor does deleting it from a mirror, even if it is
+        saved again: `attrs.history_from` then gives the start.
         """
         newest = self._catalog.get(key)
         if newest is None or not self._catalog.has_history(newest):

@@ -1,13 +1,11 @@
 """List the older versions that the cluster still holds, get their signed records, and fetch one on request.
 
-A user wants to roll `model.pth` back from version 9 to 7. To download 7, we need its `Record`: the signed
-description with its `key` (the artifact), `sequence` (the version number) and `root` (the content's hash).
-But the catalog has only the record of 9. The replica map shows which members hold 7, but only by its *entry*:
-72 bytes of key hash, sequence and root.
+A user wants to roll `model.pth` back from version 9 to 7. To download 7, we need its record, but the catalog
+has only the record of 9. The replica map shows which members hold 7, but only by its entry.
 
-Unless this peer still knows that record (`older_records.py`), it requests it with `VersionsWanted`, or
-from the *bucket*, the cluster's optional object storage. A peer replies with an ordinary `Records` message,
-verified like any other. An older record never enters the catalog or a digest.
+Unless this peer still knows that record (`older_records.py`), it requests it with `VersionsWanted`, or from
+the bucket. A peer replies with an ordinary `Records` message, verified like any other. An older record never
+enters the catalog or a digest.
 
 This runs only for a caller (`versions`, `wait --version`, `rollback`), so an idle peer pays only for the
 bounded cache. It keeps no files: `history/undo_copies.py` and `history/trash.py` do.

@@ -6,15 +6,10 @@ whether they are enough for a removal, and `assignment/copy_counts.py` whether r
 Not all copies are equal:
 
 - Copies are counted by failure domain (`Candidate.failure_domain`), so nodes that share a disk count once.
-  The *bucket*, the cluster's optional object storage, counts as one more.
-- A node is either ephemeral, like a spot instance, or *lasting*.
-- A *zone* is a group of nodes that may fail together. One copy should be outside the author's.
+  The bucket counts as one more.
+- An ephemeral node may vanish, and a whole zone may fail. One copy should be outside the author's zone.
 - A later version usually counts as a copy of an earlier one, but not if it may lack data, as when a user has
-  deleted rows (*games*) from a database.
-
-A `Record` describes one version: `key` names the artifact, `origin` is its author, `sequence` the version
-number, and `root` the hash of the content. Messages name a version by its *entry*: 72 bytes of key hash,
-sequence and root. An artifact's *visible* version is the newest complete one on this node.
+  deleted games from a database.
 """
 
 from collections.abc import Container, Iterable, Iterator
@@ -105,8 +100,8 @@ class Placement:
     def is_of_last_whole_save(self, record: Record) -> bool:
         """Return whether readers need this older copy, because a file of the next save was lost.
 
-        A *save* is the files that a program wrote together. A trainer overwrites `model` and `optimizer`, and
-        vanishes when only `model` was sent. Only the previous `model` then fits the surviving `optimizer`.
+        A trainer overwrites `model` and `optimizer`, and vanishes when only `model` was sent. Only the
+        previous `model` then fits the surviving `optimizer`.
         """
         lost_names = self._names_lost_beside(record.key)
         first_lost = next(lost_names, None)
@@ -215,10 +210,7 @@ class Placement:
         return self._stand_ins_for_games(record)
 
     def peers_with_extract(self, record: Record) -> list[PeerId]:
-        """Return the peers that have reduced this version of a database to an extract.
-
-        An *extract* has only the rows that the peer's later versions lack, so the peer still has every row.
-        """
+        """Return the peers that have reduced this version to an extract, and so still have all its games."""
         if record.kind != "games":
             return []
         peers = []
@@ -332,7 +324,7 @@ class Placement:
         return holders
 
     def rollback_sources(self, record: Record) -> list[PeerId]:
-        """Return the peers that can serve a *rollback*, which republishes content that they still hold."""
+        """Return the peers that can serve a rollback, which republishes content that they still hold."""
         source = source_of(record)
         if source is None:
             return []
@@ -392,7 +384,7 @@ class Placement:
     def skips_spots(self, record: Record) -> bool:
         """Return whether this is a file that keeps changing, such as a database, and a lasting node holds it.
 
-        Repair then skips the *spots*: the ephemeral nodes that would hold such a file only as a backup.
+        Repair then skips the ephemeral nodes ("spots") that would hold such a file only as a backup.
         """
         is_growing_file = KINDS[record.kind].live
         if not is_growing_file:
@@ -516,10 +508,7 @@ class Placement:
                 yield member
 
     def author_as_last_resort(self, record: Record) -> Candidate | None:
-        """Return the author of an offloaded version, if it would take that back as a backup copy.
-
-        To *offload* a version, the author deleted its file, and relied on the cluster to keep it.
-        """
+        """Return the author of an offloaded version, if it would take that back as a backup copy."""
         author = self.author_of(record)
         if author is None or not record.attrs.offloaded:
             return None

@@ -1,17 +1,15 @@
 """Report holdings to an origin through a third member (the relay) when holder and origin have no link.
 
-Node A publishes a model, which makes A its *origin*, and node B gets a copy. Neither accepts connections, so
-they never link. Yet A must learn of that copy for its *receipt*, which tells the user who has the model. So B
-signs the messages that it would have sent on the link, and a relay forwards them one hop without inspecting
-them. The receipt still rests on B's own statement about a verified, fsynced and visible copy (promise S6).
+Node A publishes a model, and node B gets a copy. Neither accepts connections, so they never link. Yet A must
+learn of that copy for its receipt. So B signs the messages that it would have sent on the link, and a relay
+forwards them one hop without inspecting them. The receipt still rests on B's own statement about a verified,
+fsynced and visible copy (promise S6).
 
-B reports only A's artifacts to A, since those are the copies that A counts. A message names each version by
-its 72-byte *entry*: key hash, sequence and content hash. B sends three sorts of message:
+B reports only A's artifacts to A, since those are the copies that A counts. B sends three sorts of message:
 
-- An *update*, as soon as B gains or drops a copy. It goes through two relays.
-- A *digest*, every 30 seconds (a *round*), through a random relay. It has the number of entries and the XOR
-  of their hashes, so that A can detect a lost update.
-- The *full list* of entries. A requests it if a digest differs from its records, or B has long been silent.
+- An update, as soon as B gains or drops a copy. It goes through two relays.
+- A digest (`replica_map.py`) in each round of 30 seconds, through a random relay. It reveals a lost update.
+- The full list of entries. A requests it if a digest differs from its records, or B has long been silent.
 
 The relay rate-limits each sender, and A rejects late or repeated messages by their number.
 """
@@ -299,8 +297,7 @@ class RelayedReceipts:
     ) -> bytes:
         """Return the bytes to sign. They bind a message to the cluster, both peers and their boot numbers.
 
-        A peer's *boot number* rises with each of its starts. So a message that was signed before its
-        recipient restarted no longer verifies.
+        A message that was signed before its recipient restarted no longer verifies.
         """
         numbers = b"".join(counter.to_bytes(8, "big") for counter in (to_boot, boot, number))
         return _SIGNATURE_DOMAIN + self._cluster.encode() + b"\0" + sender + to + numbers + body

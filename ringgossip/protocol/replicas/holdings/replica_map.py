@@ -1,8 +1,8 @@
 """The replica map: which peers have confirmed a verified copy of which version.
 
-Node A publishes a model, which makes A its *origin*, or author. Node B downloads it. A needs to know that to
-count the copies, and other nodes to find a source. So B announces on its links every version that it gains or
-drops. A message names a version by its 72-byte *entry*: key hash, sequence and content hash (root).
+Node A publishes a model, and node B downloads it. A needs to know that to count the copies, and other nodes
+to find a source. So B announces on its links every version that it gains or drops. A message names a version
+by its 72-byte *entry*: key hash, sequence and root.
 
 To detect a missed announcement, B also sends a *digest* of all its holdings: the number of entries and the
 XOR of their hashes. A receiver compares it with its own account of B's announcements (B's *book*), and
@@ -13,8 +13,8 @@ A list of 500,000 entries has 36 MB. Queued at once, it would hold up all other 
 its receiver requests it page by page. Peers before 0.10.0 send and get it whole.
 
 An announcement comes from the holder itself, on an authenticated link, about a copy that is verified, fsynced
-and renamed into place. Receipts, which tell the user who has a copy, count only such copies (promise S6). An
-author enters the map merely by sending its record, but receipts do not count the author.
+and renamed into place. Receipts count only such copies (promise S6). An author enters the map merely by
+sending its record, but receipts do not count the author.
 
 The holders of a version are a bit set in one integer, so tracking fifty peers and 20,000 artifacts costs one
 small object per version.
@@ -50,7 +50,7 @@ _DIGEST_SLACK = 3.0  # digests due within this many seconds are sent in one wake
 
 
 def entry_of(record: Record) -> bytes:
-    """Return the 72 bytes that name a version: key hash, sequence, root."""
+    """Return the 72 bytes that name a version: 32 of key hash, 8 of sequence, and 32 of root."""
     return record.key.hash + record.sequence.to_bytes(8, "big") + record.root
 
 

@@ -1,16 +1,14 @@
 """How many copies of a version must exist elsewhere, and on which holders, as one table: `NEEDS`.
 
 The answer depends on the `Purpose`. A node that stops for a reboot needs one copy on any other node. But
-`offload` deletes the user's file, so it needs the configured number, and only on *lasting* nodes (those not
-marked as ephemeral, as a spot instance would be) or in the *bucket* (the cluster's optional object storage).
+`offload` deletes the user's file, so it needs the configured number, on lasting nodes or in the bucket.
 
-A copy is of the version itself, or of a later one that continues it (`content/descent.py`). Copies are
-counted by failure domain, so the nodes of one storage group count once.
+A copy is of the version itself, or of a later one that continues it (`content/descent.py`). Each failure
+domain, such as a storage group, counts once.
 
 The caller lists the copies. A caller that gives up data lists only nodes that are alive, not leaving, and on
-another disk. A stop, a drain and the removal of a copy also wait for each holder's *pledge*, its confirmation
-that it keeps the copy; `offload` waits for each holder's hash of the file. Repair deletes nothing, so it
-lists leaving and recently lost holders too.
+another disk. A stop, a drain and the removal of a copy also wait for each holder's pledge; `offload` waits
+for each holder's hash of the file. Repair deletes nothing, so it lists leaving and recently lost holders too.
 
 Enough copies are necessary, but not sufficient: `claims.py` lists what else keeps a copy, such as a pin.
 """
@@ -27,7 +25,7 @@ class Holder(Flag):
     LASTING_AUTHOR = auto()  # The author, or a node that shares its disk.
     EPHEMERAL_AUTHOR = auto()
     CONSUMER = auto()  # A lasting node that wants the data, as a trainer wants training data.
-    # Any other lasting node, even a rented one. It has a *backup copy*, only so that there are enough copies.
+    # Any other lasting node, even a rented one. It has a backup copy.
     LASTING = auto()
     EPHEMERAL = auto()
     # The bucket, with ever stronger evidence:
@@ -59,7 +57,7 @@ class Purpose(Enum):
     """Why copies are counted."""
 
     STOP = auto()  # This node shuts down, as for a reboot.
-    # A *drain* hands this node's data over to others, so that its machine may be destroyed.
+    # After a drain, this node's machine may be destroyed.
     DRAIN_OWN = auto()  # The drain of a version that this node published.
     DRAIN_SMALL = auto()  # A drain in a cluster that is too small for the default number of `copies`.
     DRAIN_HELD = auto()  # The drain of a version that another node published.

@@ -1,17 +1,15 @@
 """Shared storage: expose ("show") files that other members put on a shared disk as if they were local.
 
-Eight nodes mount one NFS volume and all want a model. They form a *storage group*, and call each other
-*mates*. Only one of them downloads the model. Each of the others does a *lookup*:
+Eight nodes mount one NFS volume and all want a model. They form a *storage group*. Only one of them downloads
+the model. Each of the others looks it up:
 
-1. It requests the file's location from that mate (`SharedPathWanted`). The request names the version by its
-   72-byte *entry*: key hash, sequence and content hash. The reply arrives in `on_location_received`.
-2. The driver, which does this node's I/O, checks that the file is readable here and matches the record chunk
-   for chunk (promise S1). The result arrives in `on_location_checked`.
+1. It asks that member for the file's location (`SharedPathWanted`), and gets it in `on_location_received`.
+2. The driver checks that the file is readable here and matches the record chunk for chunk (promise S1). The
+   result arrives in `on_location_checked`.
 3. Only then is the file readable: local users get its path.
 
 No content crosses the network. A readable file is not our copy, so we never announce it, count it in a
-receipt, or pledge to keep it. It is checked again periodically, because the mate may evict it or a user may
-delete it.
+receipt, or pledge to keep it. It is checked again periodically, because it may be evicted or deleted.
 
 A member's claim to share our disk may be false or a configuration mistake. So a version that stays
 unreadable, or does not appear on the disk in time, is downloaded as usual.
@@ -61,11 +59,11 @@ class SharedDiskCopy:
 
 @dataclass(slots=True)
 class _Lookup:
-    """A lookup in progress. It waits first for the mate's reply, then for the driver's check."""
+    """A lookup in progress. It waits first for the holder's reply, then for the driver's check."""
 
     record: Record
-    mate: PeerId
-    location: str  # as the mate reported it; empty until it answers
+    holder: PeerId
+    location: str  # as the holder reported it; empty until it answers
     until: float  # the deadline for the reply; `NEVER` during the check
 
 
@@ -73,7 +71,7 @@ class _CheckedFile(NamedTuple):
     """The result of a successful lookup."""
 
     copy: SharedDiskCopy
-    location: str  # as the mate reported it; the periodic check needs it again
+    location: str  # as the holder reported it; the periodic check needs it again
 
 
 class _Wait(NamedTuple):
@@ -126,14 +124,13 @@ class SharedStorage:
         """Return a linked member of our storage group that holds this exact version."""
         if not self.has_storage_group():
             return None
-        mates = [peer for peer in self._replica_map.holders(record) if self.is_in_group(peer)]
-        return min((peer for peer in mates if self._dialing.linked(peer)), default=None)
+        holders = [peer for peer in self._replica_map.holders(record) if self.is_in_group(peer)]
+        return min((peer for peer in holders if self._dialing.linked(peer)), default=None)
 
     def peers_to_notify(self, record: Record) -> list[PeerId]:
         """Return the peers to notify immediately of our copy: its origin, and our storage group.
 
-        If ours is the first copy in our *zone* (a site, such as a data centre), the nodes there that want the
-        version are waiting for it too.
+        If ours is the first copy in our zone, the nodes there that want the version are waiting for it too.
         """
         peers: list[PeerId] = []
         if self.has_storage_group():
@@ -253,29 +250,29 @@ class SharedStorage:
             table.pop(key, None)
 
     def _start_lookups(self, now: float) -> Out:
-        """Send queued location requests, up to `_MAX_IN_FLIGHT`. Drop those that no mate can answer."""
+        """Send queued location requests, up to `_MAX_IN_FLIGHT`. Drop those that no holder can answer."""
         out: Out = []
         while self._queue and len(self._lookups) < _MAX_IN_FLIGHT:
             key = next(iter(self._queue))
             record = self._queue.pop(key)
-            mate = self.group_holder(record)
-            if mate is not None and self._may_show(record):
-                self._lookups[key] = _Lookup(record, mate, location="", until=now + _REPLY_TIMEOUT)
-                out.append(Send(mate, SharedPathWanted(entry_of(record)), LINK))
+            holder = self.group_holder(record)
+            if holder is not None and self._may_show(record):
+                self._lookups[key] = _Lookup(record, holder, location="", until=now + _REPLY_TIMEOUT)
+                out.append(Send(holder, SharedPathWanted(entry_of(record)), LINK))
         return out
 
-    def on_location_received(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
+    def on_location_received(self, holder: PeerId, entry: bytes, location: str, now: float) -> Out:
         """Handle a member's reply with the location of its copy; empty means that it is on another disk."""
         lookup = self._lookup_for(entry)
-        if lookup is None or lookup.mate != mate:
-            return []  # We did not request this from that mate.
+        if lookup is None or lookup.holder != holder:
+            return []  # We did not request this from that member.
         if lookup.location:
             return []  # It has already replied.
-        if not place:
+        if not location:
             return self._on_lookup_failed(lookup, "its file is on another disk", now)
-        lookup.location = place
+        lookup.location = location
         lookup.until = NEVER  # Only the reply has a timeout; the local file check has none.
-        return [CheckLocation(lookup.record, place, mate)]
+        return [CheckLocation(lookup.record, location, holder)]
 
     def _lookup_for(self, entry: bytes) -> _Lookup | None:
         """Return the running lookup of the version that an entry names."""
@@ -303,12 +300,12 @@ class SharedStorage:
         """Give local users the path of a checked file, and report it if that is new."""
         key = record.key
         shown_before = self.shared_copy(key)
-        self._readable[key] = _CheckedFile(SharedDiskCopy(record, path, lookup.mate), lookup.location)
+        self._readable[key] = _CheckedFile(SharedDiskCopy(record, path, lookup.holder), lookup.location)
         self._clear_failures(key)
         if shown_before is not None and shown_before.record == record and shown_before.path == path:
             return []  # A periodic check found no change.
-        mate_name = self._membership.name_of(lookup.mate)
-        event = ArtifactShown(key.text, record.sequence, record.size, path, mate_name)
+        holder_name = self._membership.name_of(lookup.holder)
+        event = ArtifactShown(key.text, record.sequence, record.size, path, holder_name)
         return [Emit(event), ReadableHere(record)]
 
     def _on_lookup_failed(self, lookup: _Lookup, reason: str, now: float) -> Out:
@@ -332,7 +329,7 @@ class SharedStorage:
         is_requested = record.key in self._requested and self._catalog.get(record.key) == record
         if is_requested:
             del self._requested[record.key]
-        return [*out, UnreadableHere(record, lookup.mate, reason, is_requested)]
+        return [*out, UnreadableHere(record, lookup.holder, reason, is_requested)]
 
     def _download_instead(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""

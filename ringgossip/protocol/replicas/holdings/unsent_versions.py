@@ -1,11 +1,11 @@
 """Unsent versions: those that this node published, and that no other node or bucket has confirmed yet.
 
-A version is *confirmed*, or sent, once another node announces a verified copy of it or of a later one. A copy
-in the *bucket*, the cluster's optional object storage, counts too.
+A version is confirmed, or sent, once another node announces a verified copy of it or of a later one. A copy
+in the bucket counts too.
 
 A program keeps writing a database. Version 40 is confirmed, and 41 to 55 are not. Version 55 is only seconds
 old, which says nothing about how far replication lags. So we keep the time of each unsent version's oldest
-change, and the *lag* is the age of version 41.
+change, and the lag is the age of version 41.
 
 A confirmed version stays sent even if its holders die; repair and drains (`redundancy/`) deal with that.
 Confirmations are not persisted: after a start, all our versions are unsent until their holders report them.
@@ -139,7 +139,7 @@ class UnsentVersions:
     def _is_confirmed(self, record: Record) -> bool:
         """Return whether another node or the bucket has this version, or a later one.
 
-        A program deletes rows after version 40, so we keep 40 as a *predecessor* of 41. While the newest
+        A program deletes rows after version 40, so we keep 40 as a predecessor of 41. While the newest
         version may lack those rows, only a copy of 40 itself counts; `Placement` applies that rule.
         """
         if self._context.versions.is_predecessor(record):
@@ -165,8 +165,7 @@ class UnsentVersions:
     def expects_receiver(self, kind: str) -> bool:
         """Return whether a seed, our bucket or a recently lost member may soon take this kind.
 
-        A short job publishes a file and stops before it has reached its seed, the address through which it
-        joins. No member is known yet, but it is worth waiting for one.
+        A short job may stop before it has reached its seed. No member is known yet, but one is worth a wait.
         """
         membership = self._context.membership
         is_alone = len(membership.alive()) <= 1

@@ -1,22 +1,18 @@
 """Decide when this node takes a backup copy, and when it removes one.
 
-Say that `copies` is 2, but only the trainer wants a database. A second node then holds it, although nothing
-there reads it. That is a *backup copy*. A node takes one if the placement rules have chosen it as a holder,
-or if another node offers it the copy. A version that other authors have outranked
-(`policy/outranked_versions.py`) becomes a backup copy too.
+Say that `copies` is 2, but only the trainer wants a database. A second node then takes a backup copy if the
+placement rules have chosen it as a holder, or if another node offers it the copy. An outranked version
+(`policy/outranked_versions.py`) becomes one too.
 
 The machine's own work comes first:
 
 - A backup copy is taken only if the disk stays within the limits of `disk:` afterwards (`ask_for_room`).
 - When the disk passes those limits, or a wanted file does not fit, backup copies are removed (`_make_room`).
 - A node that has just started first learns which copies exist already (`may_volunteer`).
-- When this node is no longer chosen, as after another holder's return, its copy is *surplus*. The copy is
+- When this node is no longer chosen, as after another holder's return, its copy is surplus. The copy is
   removed, or its first download is cancelled and deleted (`_reconsider_copy`).
 
-This module only proposes removals. `removal/eviction.py` then asks other holders for pledges, which are
-promises to keep their copies for ten minutes, and `removal/guard.py` decides.
-
-`Versions.visible` returns the newest complete version of an artifact on this node.
+This module only proposes removals. `removal/eviction.py` requests pledges, and `removal/guard.py` decides.
 """
 
 from collections.abc import Sequence
@@ -46,7 +42,7 @@ _MAX_COOLDOWNS: Final = 10_000
 # of a growing file, but not the next save of a model.
 _COOLDOWN: Final = 86400.0
 
-# Groups of claims, which are our reasons to keep a version.
+# Groups of claims.
 _KEPT_AS_OLDER_VERSION: Final = Claim.LAST_VERSIONS | Claim.PREDECESSOR
 _KEPT_FOR_ITSELF: Final = Claim.NEWEST | Claim.PREDECESSOR
 _KEPT_ALONG_WITH_NEWEST: Final = Claim.LAST_VERSIONS | Claim.LEASED
@@ -127,9 +123,8 @@ class BackupCopies:
         if smallest is None or extra_bytes < smallest:
             self._smallest_refused[record.kind] = extra_bytes
         size = bytes_text(record.size)
-        return Refusal(
-            "disk", f"a backup copy of {size} would leave {self._context.name} too little disk space"
-        )
+        reason = f"a backup copy of {size} would leave {self._context.name} too little disk space"
+        return Refusal("disk", reason)
 
     def is_needless(self, record: Record) -> bool:
         """Return whether this would be a backup copy for which we are not chosen, and enough others exist.
@@ -269,8 +264,7 @@ class BackupCopies:
     def _removal_candidates(self) -> list[Record]:
         """Return the copies that we hold only for others, in the order in which they should go.
 
-        Artifacts that have ended (expired, withdrawn, or of a retired author) come first, then the largest.
-        Old versions of our own databases, kept only for their deleted rows, are candidates too.
+        Ended artifacts come first, then the largest. Predecessors of our own databases are candidates too.
         """
         candidates = [
             record

@@ -1,14 +1,11 @@
 """The drain: copy this node's data to nodes that stay, so that its machine may be destroyed.
 
-A rented machine is about to be returned, and has the only copy of its latest games (rows of training data).
-Its drain goes as follows:
+A rented machine is about to be returned, and has the only copy of its latest games. It drains like this:
 
 1. The node advertises that it is leaving, so that no other node relies on its copies (`set_leaving`).
 2. It lists the versions to secure: those that it holds now, and those that it publishes during the drain
    (`drain_coverage.py`). Each is an item of the running drain (`drain_state.py`).
-3. It asks their other holders for a pledge: an answer that the holder has checked its copy, and is not
-   leaving. It relies only on pledged copies and on the bucket, the cluster's optional object storage
-   (`drain_counting.py`).
+3. It requests pledges from their holders, and relies only on those and the bucket (`drain_counting.py`).
 4. If a version has too few holders, the node invites other peers to download it (`drain_offers.py`).
 5. When nothing is left to wait for, or the time is up, it reports the versions that still lack copies.
 
@@ -40,13 +37,7 @@ from ringgossip.protocol.replicas.redundancy.drain_across_zones import ZoneHando
 from ringgossip.protocol.replicas.redundancy.drain_counting import DrainCounting
 from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.protocol.replicas.redundancy.drain_offers import DrainOffers
-from ringgossip.protocol.replicas.redundancy.drain_state import (
-    TICK,
-    DrainItem,
-    DrainRun,
-    OfferState,
-    by_risk,
-)
+from ringgossip.protocol.replicas.redundancy.drain_state import TICK, DrainItem, DrainRun, OfferState, by_risk
 from ringgossip.protocol.replicas.redundancy.repair import Repair
 from ringgossip.protocol.replicas.removal.guard import Guard
 from ringgossip.protocol.requests.answers import DrainReport, UnderReplicated

@@ -1,8 +1,7 @@
 """The part of a drain that passes on the last copy outside an author's zone.
 
-A drain (`drain.py`) hands a node's data over before its machine is shut down. A zone is a group of nodes that
-may fail together, such as a data centre. If all other copies of a version are in its author's zone, they
-could all be lost at once. So we offer ours to a successor: a non-ephemeral node outside that zone.
+A node drains (`drain.py`). If all other copies of one of its versions are in the author's zone, they could
+all be lost at once. So we offer ours to a successor: a lasting node outside that zone.
 
 Such a version has enough copies, so it never makes a drain fail. The drain waits for it only while an
 eligible node outside that zone has not declined it.

@@ -2,12 +2,9 @@
 
 An announced copy is not enough, because its holder may be leaving too. So the drain requests a pledge: an
 answer that the holder has checked its copy, and stays. A copy is confirmed if it is pledged, or is in the
-bucket, the cluster's optional object storage. Copies are counted by failure domain
-(`Candidate.failure_domain`), so nodes that share a disk are one copy. `holdings/required_copies.py` says how
-many are enough.
+bucket. Each failure domain counts once. `holdings/required_copies.py` says how many are enough.
 
-An original is another author's version that equals a file which we have left unpublished under `dedupe`. We
-cannot send it, so its copies are only counted. With too few, our own file is published.
+We cannot send an original (`drain.py`), so we only count its copies. With too few, our file is published.
 
 A stop has no second try, so it also waits for a receiver that is expected to appear (`_awaits_receiver`), and
 until a node that wants our latest changes has them (`_awaits_consumer`).
@@ -248,7 +245,7 @@ class DrainCounting:
         """Return whether we also hold another author's newer file of this name, which replaces this one.
 
         Trainer B takes over from A, and publishes its own `best.pth`. A's file is then superseded, unless we
-        are A, or it is pinned or offloaded (A deleted it, and relies on the cluster to keep it).
+        are A, or it is pinned or offloaded.
         """
         context = self._context
         is_kept = record.attrs.offloaded or record.attrs.pinned or context.flags.is_pinned(record.key)

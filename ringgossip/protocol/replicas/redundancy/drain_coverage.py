@@ -4,9 +4,7 @@ The drain covers our newest copy of each artifact, and the older ones that no la
 gets a `DrainItem`. Versions that have ended, or need no copies, are exempt.
 
 Every stop of the peer runs a drain too, but has only seconds. So if very many versions have enough announced
-copies, a stop covers a sample of them. It covers the rest only if the holders fail to pledge that sample,
-that is, to confirm that they have it and are not leaving. A stop is brief by default
-(`DrainRun.is_brief`): one copy on any other node is then enough.
+copies, a stop covers a sample of them. It covers the rest only if the holders fail to pledge that sample.
 
 The next version of an ordinary model simply replaces it. But an old version of a database, a log or an
 offloaded file may have data that no later one has, so it may need copies too (`is_replicated_when_old`).
@@ -102,12 +100,11 @@ class DrainCoverage:
     def _is_kept_exactly(self, record: Record, claims: Claim) -> bool:
         """Return whether we keep an older version for which no later one can stand in.
 
-        `claims` are our reasons to keep it. These versions qualify:
+        These versions qualify:
 
-        - A predecessor: later versions may lack some of its data, such as deleted rows.
+        - A predecessor.
         - One of a model's last N versions, which its author asks to keep with `versions: N`.
-        - A file of the last whole save. A trainer overwrites `model` and `optimizer`, and vanishes when
-          only `model` was sent. Only the previous `model` fits the surviving `optimizer`.
+        - A file of the last whole save (`Placement.is_of_last_whole_save`).
         """
         if Claim.PREDECESSOR in claims:
             return True
@@ -142,15 +139,13 @@ class DrainCoverage:
     def is_exempt(self, record: Record) -> bool:
         """Return whether the drain may leave a version behind: it has ended, or needs no copies.
 
-        A version has ended once it has expired, was withdrawn, or its author was retired. Another node's
-        ended version is not exempt if the user has pinned it here.
+        Another node's ended version is not exempt if the user has pinned it here.
         """
         newest = self._context.catalog.get(record.key)
         if newest is None:
             return True
-        if self._context.ended_versions.unlisted_reason(
-            record
-        ) or self._context.ended_versions.is_expired_earlier_file(record):
+        ended = self._context.ended_versions
+        if ended.unlisted_reason(record) or ended.is_expired_earlier_file(record):
             return self.is_own(record) or not self._context.flags.is_pinned(record.key)
         has_sequence_conflict = record != newest and record.sequence == newest.sequence
         if has_sequence_conflict and not is_replicated_when_old(record):
@@ -191,9 +186,8 @@ class DrainCoverage:
         return record.origin == self._context.name
 
     def is_earlier_reference(self, item: DrainItem) -> bool:
-        """Return whether an item is an old version of a file that only names other files.
+        """Return whether an item is an old version of a pointer or a shard index.
 
-        Examples are `latest`, which names a checkpoint, and a shard index, which lists the files of one.
         Holders keep their old versions even without `versions: N`. The drain copies those where possible, but
         does not report them as lacking copies: the data that they name has items of its own.
         """

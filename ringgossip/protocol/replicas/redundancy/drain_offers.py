@@ -1,8 +1,7 @@
 """Find new holders for the versions that a drain (`drain.py`) must secure before this node leaves.
 
-An offer invites a peer to download a version. Each version is offered to one peer after another, until it has
-enough holders. Only a window of versions is on offer at a time, so that a slow uplink carries the most
-endangered data first.
+Each version is offered to one peer after another, until it has enough holders. Only a window of versions is
+on offer at a time, so that a slow uplink carries the most endangered data first.
 """
 
 from typing import Final
@@ -11,12 +10,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketVersionsNeeded, Out
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.replicas.redundancy.drain_state import (
-    DrainItem,
-    DrainRun,
-    OfferState,
-    by_risk,
-)
+from ringgossip.protocol.replicas.redundancy.drain_state import DrainItem, DrainRun, OfferState, by_risk
 from ringgossip.protocol.replicas.redundancy.older_version_repair import is_replicated_when_old
 from ringgossip.wire.messages import EarlierOffer
 

@@ -1,8 +1,4 @@
-"""The state of a running drain (`drain.py`), which copies this node's data to nodes that stay.
-
-A `DrainRun` has one `DrainItem` for each version to secure. A pledge is a holder's answer that it has checked
-its copy, and is not leaving. An offer invites a peer to download a version.
-"""
+"""The state of a running drain (`drain.py`): a `DrainRun`, with a `DrainItem` for each version to secure."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field

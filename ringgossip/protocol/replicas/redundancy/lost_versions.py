@@ -3,11 +3,11 @@
 A trainer announces version 8 of a model, and its machine vanishes before any node has downloaded it. Readers
 should then get version 7, and not wait for ever.
 
-Downloads, repair and `wait` use the current version. That is the newest in the catalog,
-as long as a living member or the bucket (optional object storage) has it. When none does, the artifact is a
-suspect for `GRACE` seconds. After that, the newest version that can still be downloaded becomes current: the
-fallback. If there is none, the artifact is lost. `holdings/older_version_lookup.py` supplies the records
-(signed descriptions) of older versions, but never any from before a withdrawal or an expiry.
+Downloads, repair and `wait` use the current version. That is the newest in the catalog, as long as a living
+member or the bucket has it. When none does, the artifact is a suspect for `GRACE` seconds. After that, the
+newest version that can still be downloaded becomes current: the fallback. If there is none, the artifact is
+lost. `holdings/older_version_lookup.py` supplies the records of older versions, but never any from before a
+withdrawal or an expiry.
 
 The result is `Placement.fallbacks`. It maps an artifact to its fallback, or to None if it is lost. An
 artifact whose newest version is current is absent from it.

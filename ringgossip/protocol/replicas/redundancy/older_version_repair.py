@@ -1,19 +1,16 @@
 """Replicate the older versions that have data which the newest version lacks.
 
-A program deletes its database and creates a new one under the same name, which starts a new epoch. The old
-games (database rows, or lines of a JSON Lines file) now exist only in an older version, which its holders
-keep as a *predecessor*. The catalog names only the newest version, so `repair.py` would not replace a lost
-copy of the older one. Instead, the running holder with the lowest peer id offers it to other nodes, in an
-`EarlierOffer` with its signed record.
+A program recreates its database, so the old games now exist only in a predecessor. The catalog names only the
+newest version, so `repair.py` would not replace a lost copy of the older one. Instead, the running holder
+with the lowest peer id offers it to other nodes, in an `EarlierOffer` with its signed record.
 
-`descent(earlier, later)` says how two versions relate. Its `is_separate` is true if they are different files
-that had the same name, like two epochs, so that each needs its own copies.
+Separate files of one name, like two epochs, each need their own copies (`content/descent.py`).
 
 These versions are offered until `copies` disks have them, one of them outside the author's zone
 (`assignment/copy_counts.py`). Such an offer is marked as `needed`:
 
 - An earlier epoch.
-- An offloaded version: its author deleted the file, and relies on the cluster to keep it.
+- An offloaded version.
 - The files of the previous checkpoint, if part of the newest was lost with its author (`_last_whole_saves`).
 - A state from before a clean-up, which deleted games from the same file, once a member has reached its
   `keep:`. Until then every node that wants the games has such a state, often each of another version.
@@ -22,8 +19,8 @@ These versions are offered until `copies` disks have them, one of them outside t
 A node that is shutting down (`drain.py`) sends the same offers for any predecessor, and for the versions that
 `versions: N` keeps.
 
-Even with enough copies, each predecessor of a database is offered to every node that might be a *collector*,
-which merges the games of all databases into one. Only a collector accepts an offer that is not needed.
+Even with enough copies, each predecessor of a database is offered to every node that might be a collector.
+Only a collector accepts an offer that is not needed.
 
 A receiver keeps games and offloaded files as predecessors. It remembers those that it removes, so as not to
 fetch them in a loop.
@@ -165,9 +162,7 @@ class OlderVersionRepair:
         self._answers: dict[bytes, _Answers] = {}  # by `entry_of`, the bytes that name a version in messages
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
-        self._under_replicated: list[
-            UnderReplicated
-        ] = []  # the versions that had too few copies in the last round
+        self._under_replicated: list[UnderReplicated] = []  # as of the last round
         self._repairable_count = 0
         self._offers_left = _MAX_OFFERS  # how many more versions this round may offer
         self._offer_at = NEVER
@@ -191,9 +186,8 @@ class OlderVersionRepair:
     def _advance_hand_over(self, copy: _OlderCopy, now: float) -> Out:
         """Begin to remove our copy if enough other nodes hold it; otherwise offer it to them.
 
-        The disk need not be full. `Cause.NO_ROOM` selects the guard's rule for a copy that we hold only for
-        others: it may go once enough of them have promised to keep theirs. Unlike with `Cause.SURPLUS`,
-        `Eviction` also opens links to get those promises.
+        The disk need not be full. `Cause.NO_ROOM` selects the guard's rule for a backup copy: enough others
+        must have pledged theirs. Unlike with `Cause.SURPLUS`, `Eviction` also opens links to them.
         """
         removal = RemoveCopy(copy.record, Cause.NO_ROOM, "another node has its deleted games now")
         removal_requests = self._eviction.release(removal, now)
@@ -225,9 +219,7 @@ class OlderVersionRepair:
     def _last_whole_saves(self) -> list[_OlderCopy]:
         """Return our copies of the older versions that the last complete checkpoint needs.
 
-        A trainer overwrites `model` and `optimizer`, and vanishes when only `model` was sent. Only the
-        previous `model` fits the surviving `optimizer`, so it needs copies. A receiver keeps it as a previous
-        version (`history/undo_copies.py`).
+        See `Placement.is_of_last_whole_save`. A receiver keeps them as undo copies.
         """
         if not self._placement.fallbacks:
             return []  # No artifact has lost its newest version, which is the usual case.
@@ -465,9 +457,8 @@ class OlderVersionRepair:
         if copies < wanted:
             name = f"{record.key.text}@{record.sequence}"
             # Quality and age are not tracked for earlier versions.
-            self._under_replicated.append(
-                UnderReplicated(name, record.sequence, copies, wanted, quality=None, age=0.0)
-            )
+            version = UnderReplicated(name, record.sequence, copies, wanted, quality=None, age=0.0)
+            self._under_replicated.append(version)
 
     def under_replicated(self) -> list[UnderReplicated]:
         """Return the earlier versions that were below their wanted number of copies in the last round."""

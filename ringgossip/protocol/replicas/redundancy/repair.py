@@ -1,8 +1,7 @@
 """Get more copies made of the under-replicated versions that this peer holds.
 
 A holder dies, and a model has one copy too few. `Repair` notices that in its next cycle, a periodic scan of
-our copies. It sends offers, which invite peers to download the version, and raises an alarm if the shortage
-lasts.
+our copies. It sends offers to other peers, and raises an alarm if the shortage lasts.
 
 A node repairs the artifacts that it published. If that author is gone, or no longer has the version, the
 living holder with the lowest peer id takes over, so exactly one node is responsible.
@@ -15,8 +14,7 @@ has a `Plan`, set by its replication strategy, with three numbers:
 - `copies`: how many copies are urgent (write-through). Those are requested as soon as a version is
   published, from any eligible peer. A spot instance needs that, because it may vanish at any moment.
 
-An awaited holder is offline, but expected back (`absent_holders.py`). Its copy is listed as missing, but
-causes no offer and no alarm unless it is urgent.
+An awaited copy (`absent_holders.py`) is listed as missing, but causes no offer or alarm unless it is urgent.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -100,10 +98,7 @@ class Repair:
     """The state machine that offers under-replicated versions, and raises copy alarms."""
 
     def __init__(self, context: Context, *, due_at_backups: Callable[[Record, float], Record]) -> None:
-        """`due_at_backups` returns the version that backup holders should have by now, given the newest.
-
-        A backup holder has no use for an artifact, and keeps it only so that there are enough copies.
-        """
+        """`due_at_backups` returns the version that backup holders should have by now, given the newest."""
         self._due_at_backups = due_at_backups
         self._settings = context.settings.replicas
         self._placement = context.placement
@@ -371,9 +366,9 @@ class Repair:
     def _offer_outside_zone(self) -> Out:
         """Offer the versions that have lacked a copy outside their author's zone for a cycle.
 
-        A zone is a group of nodes that may fail together. The chosen holder in another zone usually
-        downloads a version unasked. If it has not, perhaps because of its `keep:` limits, it gets an offer.
-        After two offers, any node outside the zone may get the next, unless that node is ephemeral.
+        The chosen holder in another zone usually downloads a version unasked. If it has not, perhaps because
+        of its `keep:` limits, it gets an offer. After two offers, any node outside the zone may get the next,
+        unless that node is ephemeral.
         """
         offer_numbers = self._only_in_zone
         self._only_in_zone = {}

@@ -3,10 +3,9 @@
 This is the second half of the check in `guard.py`. `Causes.unmet_condition` has the table of all causes. Most
 rest on one of two facts:
 
-- The version has *ended*: it has expired, was withdrawn, or its author was retired.
-- Other holders (`RemoveCopy.holders`) have *pledged* their copies: promised to keep them for ten minutes.
-  `holdings/required_copies.py` says how many must, and when one must be *lasting*: not ephemeral like a spot
-  instance. The *bucket*, the cluster's optional object storage, can count as a copy too.
+- The version has ended.
+- Other holders (`RemoveCopy.holders`) have pledged their copies. `holdings/required_copies.py` says how many
+  must, and when one must be lasting. The bucket can count as a copy too.
 
 Five enums take part. Suppose that `step-100.pth` exceeds `keep:`, with `copies: 2`, and one peer has pledged:
 
@@ -17,10 +16,6 @@ Five enums take part. Suppose that `step-100.pth` exceeds `keep:`, with `copies:
 | `Purpose` | Which rule counts the other copies? | `EVICTION`, which needs `copies` replicas |
 | `Shortfall` | What does that count lack? | `TOO_FEW` |
 | `Unmet` | Why does the copy stay, in words for the user? | `TOO_FEW`; without any pledge, `NO_HOLDER` |
-
-A *predecessor* is an old version of a database that stays for the rows (*games*) deleted since. The author of
-an *offloaded* version has deleted its own file, and relies on the cluster to keep it. A version is
-*outranked* if other authors' versions of the same name, such as `best.pth`, take precedence over it.
 """
 
 from collections.abc import Iterable
@@ -136,8 +131,8 @@ class Causes:
     def _unmet_for_deleted_source(self, removal: RemoveCopy) -> Unmet | None:
         """Return why we must keep our copy of a file that our user has deleted; None if we need not.
 
-        The version must be *safe*: apart from its author, a lasting node, any two nodes or the bucket have
-        it. Another disk must also have pledged it; for a finished file, such as a model, the bucket will do.
+        The version must be safe, or in the bucket. Another disk must also have pledged it; for a finished
+        file, such as a model, the bucket will do.
         """
         if not self._placement.is_safe(removal.record):
             return Unmet.TOO_FEW
@@ -197,9 +192,9 @@ class Causes:
     def is_held_for_others(self, record: Record) -> bool:
         """Return whether we hold a copy only for the cluster's sake, and no user or rule here wants it.
 
-        That is so for a *backup copy*, which only makes up the number of copies. It is also so for a
-        predecessor of our own database, whose games our user has deleted, unless this node wants those games,
-        a program or job is using the version, or a pin or `versions: N` keeps it.
+        That is so for a backup copy, and for a predecessor of our own database, whose games our user has
+        deleted, unless this node wants those games, a program or job is using the version, or a pin or
+        `versions: N` keeps it.
         """
         if self._demand.is_backup_copy(record):
             return True
@@ -226,10 +221,9 @@ class Causes:
         The winner must be here. A full disk may keep it out, so the next version will do then. All `copies`
         are needed in either case: the other nodes that deliver this name have no use for the version either.
 
-        An *enrolled* node got its certificate from the cluster's administrator; a *token node* has joined
-        with a token, and is trusted less. Two token nodes can outrank any npz, confirm its copies, and
-        vanish. So an enrolled node also needs a replica on another enrolled node, or in a trusted bucket. The
-        author's copy is no replica: its user may delete that file.
+        Token nodes are trusted less than enrolled ones: two of them can outrank any npz, confirm its copies,
+        and vanish. So an enrolled node also needs a replica on another enrolled node, or in a trusted bucket.
+        The author's copy is no replica: its user may delete that file.
         """
         record = removal.record
         is_disk_full = removal.cause is Cause.NO_ROOM
@@ -272,9 +266,8 @@ class Causes:
     def _unmet_for_eviction(self, purpose: Purpose, removal: RemoveCopy) -> Unmet | None:
         """Return why the copies elsewhere are not enough for us to evict ours; None if they are.
 
-        A version that its author has withdrawn or let expire needs no other copy, unless it was offloaded.
-        Any other needs the pledges for `purpose`. Also, ours must not be the last lasting copy outside the
-        author's zone (a group of nodes that may fail together).
+        A withdrawn or expired version needs no other copy, unless it was offloaded. Any other needs the
+        pledges for `purpose`. Also, ours must not be the last lasting copy outside the author's zone.
 
         If several conditions fail, the first of these is returned: too few copies (`NO_HOLDER`, `TOO_FEW`),
         `LAST_OUTSIDE`, `ONLY_EPHEMERAL`.

@@ -1,11 +1,6 @@
-"""Find the *claims* on a copy: the reasons to keep it, such as a pin or a peer's running download.
+"""Find the claims on a copy, such as a pin or a peer's running download.
 
 This is the first half of the check in `guard.py`. `holdings/claims.py` describes each claim.
-
-An artifact's newest complete version on this node is its *visible* one. A version has *ended*, or is
-*unlisted*, if it has expired, was withdrawn, or its author was retired. An *extract* is a small database of
-the rows (*games*) that were deleted from another. The author of an *offloaded* version has deleted its own
-file, and relies on the cluster to keep it.
 """
 
 from collections.abc import Callable, Iterable
@@ -78,10 +73,7 @@ class ClaimFinder:
         return claims
 
     def _is_requested_after_deletion(self, record: Record) -> bool:
-        """Return whether a user has just requested this old version of a file deleted from a mirror.
-
-        A mirror is a shared folder whose deletions are replicated. `rollback` can undo such a deletion.
-        """
+        """Return whether a user has just requested this old version of a file deleted from a mirror."""
         if not self._versions.is_leased(record):
             return False
         newest = self._catalog.get(record.key)
@@ -93,10 +85,9 @@ class ClaimFinder:
         `revoke --keep-games-except` (`cli/kept_games.py`) publishes node A's `games.db` as our `A/games.db`,
         or with its sequence as `A/7/games.db`. A's version stays here while ours is listed.
         """
-        if (
-            not KINDS[record.kind].has_games
-            or self._ended_versions.unlisted_reason(record) is not Unlisted.RETIRED
-        ):
+        if not KINDS[record.kind].has_games:
+            return False
+        if self._ended_versions.unlisted_reason(record) is not Unlisted.RETIRED:
             return False
         names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
         for name in names:
@@ -138,8 +129,7 @@ class ClaimFinder:
     def _is_sidecar_of_held_file(self, record: Record) -> bool:
         """Return whether these are the expired sidecars of a checkpoint that is here, or still arriving.
 
-        Sidecars are small files that accompany a checkpoint, published as one *bundle*. They stay with it if
-        later checkpoints made them expire (`is_rotated_out`), but not if they expired by age.
+        They stay with it if they expired by count (`is_rotated_out`), but not if they expired by age.
         """
         if not is_bundle(record):
             return False

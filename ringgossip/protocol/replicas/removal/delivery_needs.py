@@ -1,20 +1,17 @@
 """Decide which versions are downloaded and kept in spite of `keep:`, because `deliver:` needs them.
 
-In node.yaml, `keep:` limits this node's replicas, and `deliver:` copies or links them into a user's folder.
 A node with `keep: {newest: 2}` is down while five checkpoints are published. Its folder should still get all
-five. So a version that the folder lacks is *needed*: it is downloaded whatever `keep:` says, and not evicted
-until it is delivered. So are its *sidecars*, the small files that accompany a model. If it is a *pointer*, a
-file such as `latest` that names `step-200`, then that *target* is needed too.
+five. So a version that the folder lacks is needed: it is downloaded whatever `keep:` says, and not evicted
+until it is delivered. So are its sidecars and, if it is a pointer, its target.
 
 In two cases `keep:` still applies, and `status` names the versions that it withholds, or counts the games:
 
-- A node that joins after 500 checkpoints skips this *backlog*: names that the folder never had, and that were
+- A node that joins after 500 checkpoints skips this backlog: names that the folder never had, and that were
   published both before its `deliver:` rule first applied and before this peer started.
 - The folder gets links and not copies. A link would disappear as soon as its replica was evicted. Only a
   file that keeps its replica because it grows (`growing_files.py`) gets its updates.
 
-Nothing here is stored. After a restart or a reload, the code that writes the folders reports each path (a
-`Slot`) again.
+Nothing here is stored. After a restart or a reload, the code that writes the folders reports each slot again.
 """
 
 from collections.abc import Iterator
@@ -51,8 +48,8 @@ class _Awaited(NamedTuple):
 def _is_newer_pointer(record: Record, delivered: DeliveredPath | None) -> bool:
     """Return whether `record` is a later version of a pointer that was delivered, whatever its content.
 
-    The versions of a marker, an empty file such as `DONE`, differ only in their target. One made by `publish`
-    has no target, so it is enough if either version has one.
+    The versions of a marker differ only in their target. One made by `publish` has no target, so it is enough
+    if either version has one.
     """
     if delivered is None:
         return False
@@ -168,7 +165,7 @@ class DeliveryNeeds:
             yield content_of(record)
         elif self._choice.readable(record) != record:
             return  # The version is not here, and `keep:` may withhold it with its sidecars and target.
-        # Sidecars are published as one *bundle*. These are the newest one, and ours for this version.
+        # These are the newest bundle, and ours for this version.
         bundle, local_bundle = self._choice.sidecars(record)
         if bundle is not None:
             was_never_here = not local_bundle and not self._flags.is_evicted(bundle)

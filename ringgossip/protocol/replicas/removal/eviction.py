@@ -1,21 +1,17 @@
 """Evict copies that exceed the `keep:` rules, once enough other holders pledge to keep theirs.
 
-`keep:` in node.yaml limits this node's replicas by number, age or size. With `newest: 2`, `step-100` should
-go when `step-300` arrives. But if all its holders evicted it at once, each relying on the others, it would be
-lost. So we first request *pledges*: a holder checks its file, and promises on its own link to keep that
-verified copy for ten minutes. A holder refuses if it is leaving, or is evicting that version itself.
+With `keep: {newest: 2}`, `step-100` should go when `step-300` arrives. But if all its holders evicted it at
+once, each relying on the others, it would be lost. So we first request pledges. A holder checks its file, and
+answers on its own link. It refuses if it is leaving, or is evicting that version itself.
 
-Fifteen trainers reach their limits together. Placement's ranking orders the holders of each version
-(`Census.rank_holders`), and each requests pledges only from the first few, its *keepers*. So twelve evict it
-at once. The versions beyond its limits that a node keeps for the others are its *share*. Except
-for games, it passes those on to holders with larger limits, which want them anyway.
+Fifteen trainers reach their limits together. `Census.rank_holders` orders the holders of each version, and
+each requests pledges only from the first few, its keepers. So twelve evict it at once. Except for games, a
+keeper passes such versions on to holders with larger limits, which want them anyway.
 
-The *guard* (`guard.py`) decides whether a removal is allowed: whether it has enough pledges, and whether the
-copy has a *claim*, which is a reason to keep it, such as a pin. This node's own publications are never
-evicted. Other removals that need pledges, such as those of `gc`, also go through `release`.
+`guard.py` decides whether the pledges and the copy's claims allow a removal. This node's own publications are
+never evicted. Other removals that need pledges, such as those of `gc`, also go through `release`.
 
-The copy that a holder pledges is the *stand-in* for ours, and may usually be a later version. Messages name
-it by its 72-byte *entry*: key hash, sequence and content hash.
+The copy that a holder pledges is the *stand-in* for ours, and may usually be a later version.
 """
 
 from collections.abc import Iterable
@@ -66,11 +62,11 @@ class _PendingEviction:
     asked: dict[PeerId, bytes]  # holder -> the entry of the stand-in that we requested it to pledge
     pledged: dict[PeerId, None] = field(default_factory=dict)
     needs_enrolled: bool = False  # One of the pledges must be from an enrolled keeper.
-    # For our share: the holders that rank after us. They pledge only what their own `keep:` covers.
+    # If we are a keeper: the holders that rank after us. They pledge only what their own `keep:` covers.
     after_us: frozenset[PeerId] = frozenset()
 
     @property
-    def passes_share_on(self) -> bool:
+    def is_passing_on(self) -> bool:
         """Whether we are a keeper of the version, and try to leave it to holders that rank after us."""
         return bool(self.after_us)
 
@@ -83,8 +79,8 @@ class _Blocked(NamedTuple):
 
 
 @dataclass(slots=True)
-class _ShareSize:
-    """The size of our share of one kind."""
+class _KeptSize:
+    """The size of what we keep of one kind beyond our limit."""
 
     files: int = 0
     size: int = 0
@@ -119,8 +115,8 @@ class Eviction:
         self._rng = context.rng
         self._pending: dict[bytes, _PendingEviction] = {}  # evictions that wait for pledges, by version entry
         self._blocked: dict[Record, _Blocked] = {}  # copies that the last scan could not evict
-        self._share: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
-        self._share_totals = Survey[dict[str, _ShareSize]]()  # caches the result of `_add_up_share`
+        self._beyond_limit: dict[Record, None] = {}  # the least recently judged first, as in `_blocked`
+        self._kept_sizes = Survey[dict[str, _KeptSize]]()  # caches the result of `_add_up_kept`
         self._for_next_scan: dict[Record, None] = {}
         self._to_judge = Worklist[Record]()  # in the running scan
         self._batch_at = NEVER
@@ -133,21 +129,21 @@ class Eviction:
     def on_copy_dropped(self, record: Record) -> None:
         """Cancel the pending eviction of a copy that is no longer here."""
         self._pending.pop(entry_of(record), None)
-        for table in self._blocked, self._share, self._for_next_scan, self._unanswered:
+        for table in self._blocked, self._beyond_limit, self._for_next_scan, self._unanswered:
             table.pop(record, None)
         self._rebalancing.on_copy_dropped(record)
 
     def on_holders_changed(self, key: ArtifactKey) -> None:
         """Have the next scan judge the copies of an artifact again that we could not evict."""
-        if not self._share and not self._blocked:
+        if not self._beyond_limit and not self._blocked:
             return
         for record in self._versions.claimed_versions(key):
-            if record in self._share or record in self._blocked:
+            if record in self._beyond_limit or record in self._blocked:
                 self._for_next_scan[record] = None
 
     def on_member_up(self, peer: PeerId, now: float) -> None:
         """Judge again what we may have kept only in the place of a member that has returned."""
-        if self._share or self._blocked:
+        if self._beyond_limit or self._blocked:
             self._rules.rescan(now, peer)
 
     def on_disk_measured(self, now: float) -> None:
@@ -303,8 +299,8 @@ class Eviction:
         unlinked = [peer for peer in stand_ins if peer not in linked]
         return [NeedLink(peer) for peer in unlinked[:_MAX_DIALED]]
 
-    def _pass_share_on(self, removal: RemoveCopy, now: float) -> Out:
-        """Try to evict a version of our share, by relying on holders whose own limits cover it.
+    def _pass_on(self, removal: RemoveCopy, now: float) -> Out:
+        """Try to evict a version beyond our limit, by relying on holders whose own limits cover it.
 
         A small disk keeps two checkpoints, and an archive fifty. Both have reached their limits, so they rank
         alike. Games are not passed on: the trainers with the largest limits would end up with all of them.
@@ -324,9 +320,8 @@ class Eviction:
         if self._rules.myself().enrolled and not self._has_enrolled_keeper(record, linked):
             return []
         after_us = frozenset(linked).difference(before_us)
-        self._pending[entry_of(record)] = _PendingEviction(
-            removal, now + _TIMEOUT, asked={}, after_us=after_us
-        )
+        eviction = _PendingEviction(removal, now + _TIMEOUT, asked={}, after_us=after_us)
+        self._pending[entry_of(record)] = eviction
         return self._request_pledges(removal, linked, now)
 
     def _request_pledges(self, removal: RemoveCopy, stand_ins: dict[PeerId, StandIn], now: float) -> Out:
@@ -357,9 +352,9 @@ class Eviction:
     def _needs_binding_pledges(self, removal: RemoveCopy) -> bool:
         """Return whether holders must promise to keep their copies, and not just confirm that they exist.
 
-        A confirmation is enough to remove a backup copy, which we hold only for others. A promise would stop
-        a trainer from updating its copy of a database in place, so it would fall behind whenever another node
-        drops a backup copy. The trainer still cannot remove its copy without collecting new pledges.
+        A confirmation is enough to remove a backup copy. A promise would stop a trainer from updating its
+        copy of a database in place, so it would fall behind whenever another node drops a backup copy. The
+        trainer still cannot remove its copy without collecting new pledges.
         """
         removes_backup_copy = removal.cause in (Cause.SURPLUS, Cause.NO_ROOM)
         return not removes_backup_copy or self._relies_on_keepers(removal)
@@ -391,7 +386,7 @@ class Eviction:
             if now < eviction.until:
                 continue
             del self._pending[entry]
-            if not eviction.passes_share_on:
+            if not eviction.is_passing_on:
                 self._unanswered[eviction.removal.record] = None
 
     def _begin_scan(self, now: float) -> Out:
@@ -401,14 +396,14 @@ class Eviction:
         self._keep.tick(now)
         self._growing.forget_idle(now)
         out = self._keep.persist()
-        part_of_share = list(islice(self._share, _MAX_REJUDGED))
+        kept = list(islice(self._beyond_limit, _MAX_REJUDGED))
         if not self._to_judge:  # Otherwise the evictions that are still to come may make enough room.
             soon_freed = self._bytes_kept_for_pledges(now)
-            out += self._rebalancing.offer(part_of_share, self._would_relieve, soon_freed)
+            out += self._rebalancing.offer(kept, self._would_relieve, soon_freed)
         self._to_judge.extend(self._keep.take_exceeding())
         self._to_judge.extend(self._for_next_scan)
         self._to_judge.extend(islice(self._blocked, _MAX_REJUDGED))
-        self._to_judge.extend(part_of_share)
+        self._to_judge.extend(kept)
         self._for_next_scan = {}
         self._batch_at = now
         return out
@@ -418,7 +413,7 @@ class Eviction:
         return sum(
             record.size
             for record in self._for_next_scan
-            if record not in self._share and self._guard.is_pledged(record, now)
+            if record not in self._beyond_limit and self._guard.is_pledged(record, now)
         )
 
     def _would_relieve(self, record: Record, peer: PeerId) -> bool:
@@ -432,7 +427,7 @@ class Eviction:
         """Start to evict a copy that exceeds the rules, or note why it stays."""
         was_blocked = record in self._blocked
         self._blocked.pop(record, None)
-        self._share.pop(record, None)
+        self._beyond_limit.pop(record, None)
         reason = self._keep.reason_to_evict(record)
         if not reason:
             return []
@@ -447,13 +442,13 @@ class Eviction:
             self._for_next_scan[record] = None
             return []  # Without a replica, its next version would come whole.
         if self._rebalancing.keeps_returning(record, now):
-            self._share[record] = None
+            self._beyond_limit[record] = None
             return []  # Other nodes would only bring it back again.
 
         removal = RemoveCopy(record, Cause.KEEP, reason)
-        if self._is_our_share(removal):
-            self._share[record] = None
-            return self._pass_share_on(removal, now)
+        if self._is_ours_to_keep(removal):
+            self._beyond_limit[record] = None
+            return self._pass_on(removal, now)
         obstacle = self._obstacle_if_pledged(removal, self._guard.other_holders(record), now)
         if obstacle in LACKS_HOLDERS:
             # Try it all the same: holders of later versions that we do not know may still pledge.
@@ -464,7 +459,7 @@ class Eviction:
             return []  # The pledges are already requested.
         return self.release(removal, now)
 
-    def _is_our_share(self, removal: RemoveCopy) -> bool:
+    def _is_ours_to_keep(self, removal: RemoveCopy) -> bool:
         """Return whether we are a keeper of a version that another node with a limit need not hold.
 
         If every such node has to hold it, `keep:` has no effect, which is worth a warning.
@@ -480,29 +475,29 @@ class Eviction:
 
     def is_keeper_beyond_limits(self) -> bool:
         """Return whether this node is a keeper of any version beyond its limits."""
-        return bool(self._share)
+        return bool(self._beyond_limit)
 
     def notes(self, now: float) -> list[Problem]:
-        """Return for each kind how much `keep:` leaves to other nodes, and how large our share is."""
-        totals = self._share_totals.get(self._add_up_share, count=len(self._share), now=now)
+        """Return for each kind how much `keep:` leaves to other nodes, and how much we keep for them."""
+        totals = self._kept_sizes.get(self._add_up_kept, count=len(self._beyond_limit), now=now)
         notes = []
         for kind, left_to_others in self._keep.count_left_to_others(now).items():
-            share = totals.get(kind)
+            kept = totals.get(kind)
             lacks_games = left_to_others > 0 and KINDS[kind].has_games
-            if share is None and not lacks_games:
+            if kept is None and not lacks_games:
                 continue
             text = f"`keep:` leaves {count_text(left_to_others, 'older file')} of {kind} to other nodes"
-            if share is not None:
-                size = bytes_text(share.size)
-                text += f", and this node keeps {share.files:,} ({size}) beyond its limit as its share"
+            if kept is not None:
+                size = bytes_text(kept.size)
+                text += f", and this node keeps {kept.files:,} ({size}) beyond its limit for the others"
             notes.append(problem("keep_reached", text, f"`ringgossip wait {quoted(kind)} NAME` fetches one"))
         return notes
 
-    def _add_up_share(self) -> dict[str, _ShareSize]:
-        totals: dict[str, _ShareSize] = {}
-        for record in self._share:
+    def _add_up_kept(self) -> dict[str, _KeptSize]:
+        totals: dict[str, _KeptSize] = {}
+        for record in self._beyond_limit:
             if record.kind not in totals:
-                totals[record.kind] = _ShareSize()
+                totals[record.kind] = _KeptSize()
             total = totals[record.kind]
             total.files += 1
             total.size += record.size
@@ -600,8 +595,8 @@ class Eviction:
         """Return the copy that we could pledge for the version that an entry names; None if we have none.
 
         Without `is_exact`, that is our newest copy, if it is this version or a later state of the same file.
-        With `is_exact`, it is this very version, unless we are about to drop it. For a database, our
-        *extract* will do too: a file with the rows of that version which our later version lacks.
+        With `is_exact`, it is this very version, unless we are about to drop it. For a database, our extract
+        of it will do too.
         """
         if not is_exact:
             newest = self._placement.held_version(entry)
@@ -619,8 +614,7 @@ class Eviction:
     def _version_in_last_whole_save(self, entry: bytes) -> Record | None:
         """Return the overwritten version that an entry names, if the last complete checkpoint needs it.
 
-        A trainer vanished after it sent a new `model`, but not its `optimizer`. The previous `model` then
-        stays, as the one that fits the only `optimizer`. So we can pledge it.
+        Such a version stays (`Placement.is_of_last_whole_save`), so we can pledge it.
         """
         if not self._placement.fallbacks:
             return None
@@ -652,8 +646,8 @@ class Eviction:
         Without `is_binding` we promise nothing, and only confirm that the copy is here now.
         """
         eviction = self._pending.get(entry_of(held))
-        if eviction is not None and eviction.passes_share_on:
-            del self._pending[entry_of(held)]  # Others rely on our share, so we stay its keeper.
+        if eviction is not None and eviction.is_passing_on:
+            del self._pending[entry_of(held)]  # Others rely on our copy, so we stay its keeper.
         if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
             return False
         if not is_binding:
@@ -663,8 +657,7 @@ class Eviction:
     def _is_offloading(self, held: Record) -> bool:
         """Return whether our copy is still the user's file, which `offload` is about to delete.
 
-        `offload` publishes a file, marked as `offloaded`, and deletes it once the cluster has copies. That no
-        longer threatens our copy if the deletion is done, or if a user has requested the artifact here.
+        That no longer threatens our copy if the deletion is done, or a user has requested the artifact here.
         """
         if not held.attrs.offloaded or not self._versions.is_ours(held):
             return False

@@ -5,7 +5,7 @@ the trainer evicted the one that has paused longest, its next game would cost a 
 So a growing file stays for twice its longest pause.
 
 The disk's limit comes first: a node that has stopped receiving evicts such a file too. Its next version would
-be the newest of all, and fill the disk again. So the file is *postponed* until the disk has room for it.
+be the newest of all, and fill the disk again. So the file is postponed until the disk has room for it.
 
 Nothing here is stored. A user who raises the limits and restarts the peer expects it to receive again.
 """
@@ -100,7 +100,7 @@ class GrowingFiles:
             self._postponed[record.key] = record
 
     def is_postponed(self, record: Record) -> bool:
-        """Return whether a version continues a file that waits for room. A file recreated does not."""
+        """Return whether a version continues a file that waits for room. A recreated file does not."""
         evicted = self._postponed.get(record.key)
         if evicted is None or self._versions.visible(record.key) is not None:
             return False

@@ -4,15 +4,11 @@ A `keep:` rule decides to evict `step-100`, and a user pins it before the file i
 such races, rules and commands only propose a removal (`RemoveCopy`). The guard judges it at the moment that
 it is carried out. A proposer may also ask beforehand.
 
-A removal has a *cause*, such as expiry. `Guard.obstacle` looks for two sorts of obstacle, in this order:
+A removal has a cause, such as expiry. `Guard.obstacle` looks for two sorts of obstacle, in this order:
 
-1. A `Claim`: a reason to keep the copy, such as a pin, that this cause may not override. `claim_finder.py`
-   finds the claims, and `holdings/claims.py` says which cause overrides which.
+1. A `Claim` that this cause may not override. `claim_finder.py` finds the claims, and `holdings/claims.py`
+   says which cause overrides which.
 2. An `Unmet` condition: the cause is not true, or no longer (`causes.py`).
-
-A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own. An
-artifact's newest complete version on this node is its *visible* one. A *lasting* node is not ephemeral, as a
-spot instance is.
 """
 
 from collections.abc import Callable, Iterable
@@ -145,8 +141,7 @@ class Guard:
         """Return whether our snapshot may be an *overlay*: only what differs from the user's live file.
 
         That saves space, but is no independent copy. So a lasting node must hold the version, and it must not
-        be pinned, pledged or leased (recently requested by a program). If we write this kind to the bucket
-        (`uploads`), the version must be there too.
+        be pinned, pledged or leased. If we write this kind to the bucket (`uploads`), it must be there too.
         """
         if self._versions.visible(record.key) != record:
             return False

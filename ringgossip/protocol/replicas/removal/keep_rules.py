@@ -7,18 +7,12 @@ A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It shou
 checkpoints only to evict them. So each kind has two windows (`keep_window.py`): one over the copies that are
 here, and one over those that would be here after all downloads. A version beyond the second is treated as
 already evicted. It is downloaded only if a user requests it, if a `deliver:` folder needs it
-(`delivery_needs.py`), or if a peer offers it because too few copies exist. Even when every node's `keep:`
-excludes a version, a few nodes must go on holding it: its *keepers* (`eviction.py`).
+(`delivery_needs.py`), or if a peer offers it for lack of copies. Its keepers still hold it (`eviction.py`).
 
 Once a window overflows, this node announces that it has reached its limit. Until then it wants every version,
 and other holders may rely on it as on a node without `keep:`.
 
-`first_seen.py` says from when a version's age runs.
-
-An artifact's *visible* version is the newest complete one on this node. Its *current* version is the one to
-download: the catalog's newest or, if all its holders are gone, an older one. If none can be downloaded, the
-artifact is *lost* (`redundancy/lost_versions.py`). It has *ended*, or is *unlisted*, once it has expired,
-was withdrawn, or its author was retired (`holdings/ended_versions.py`).
+`first_seen.py` says from when a version's age runs, and `redundancy/lost_versions.py` which one is current.
 """
 
 from collections.abc import Iterable
@@ -38,8 +32,8 @@ from ringgossip.protocol.replicas.removal.first_seen import CLOCK_TOLERANCE, Fir
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
 
-# A claim is a reason to hold a copy (`holdings/claims.py`). A copy counts against `keep:` only if it has one
-# of these. An old version that stays only for `rollback`, or until a peer has downloaded it, does not count.
+# A copy counts against `keep:` only if it has one of these claims. An old version that stays only for
+# `rollback`, or until a peer has downloaded it, does not count.
 _COUNTED_CLAIMS: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 
 
@@ -158,8 +152,7 @@ class KeepRules:
     def on_artifact_changed(self, key: ArtifactKey, now: float) -> None:
         """Update the windows after a change of an artifact's record, rank, pin, or copies here.
 
-        The *rank* matters when several authors publish one name, such as `best.pth`: this node may no longer
-        want a version that other authors' versions have outranked (`policy/outranked_versions.py`).
+        The rank matters because this node may no longer want an outranked version.
 
         Older versions kept next to a newer one (`name@sequence`) count like any other; otherwise one origin
         could fill every disk with them.

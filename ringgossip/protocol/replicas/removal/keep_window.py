@@ -19,11 +19,7 @@ from ringgossip.content.sidecars import is_bundle
 
 
 def counts_toward_newest(record: Record) -> bool:
-    """Return whether a version counts toward the N of `keep: {newest: N}`.
-
-    Files that only accompany other data do not: a model's sidecar files, an empty marker such as `DONE`, or
-    an extract of a database's deleted rows.
-    """
+    """Return whether a version counts toward `keep: {newest: N}`. Sidecars, markers and extracts do not."""
     return not (is_bundle(record) or is_marker(record) or is_extract(record.key))
 
 

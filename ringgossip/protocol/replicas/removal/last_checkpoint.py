@@ -1,22 +1,17 @@
 """Decide whether an expired checkpoint must stay, because this node has no later one yet.
 
-`step-100.pth` and `step-200.pth` are of one *series*: checkpoints that replace each other. Their author
-expires `step-100.pth` once `step-200.pth` has a copy on some node. It does so under a `newest: N` rule, or
-because the trainer deleted the file from a *mirror*, a shared folder whose deletions are replicated. A slow
-node may still lack `step-200.pth`, and would be left without any checkpoint. So it keeps the old one
-(`Claim.LAST_OF_SERIES`) until the new one is here.
+An author expires `step-100.pth` once `step-200.pth` has a copy on some node. It does so under `newest: N`, or
+in a mirror. A slow node may still lack `step-200.pth`, and would be left without any checkpoint. So it keeps
+the old one (`Claim.LAST_OF_SERIES`) until the new one is here.
 
 The new checkpoint must be complete. Otherwise its small files would displace the old ones while its large
 files are still downloading, and leave the node with two halves. That takes two checks:
 
-- We have its whole *save*: the files that one program wrote together, such as a model and its optimizer. Each
-  file's record names others of its save in `attrs.partners`. Readers use the same rule (`content/saves.py`).
-- If several machines (ranks) write one *step folder*, such as `step-200/`, we have the files of every rank.
+- We have its whole save, by `attrs.partners`. Readers use the same rule (`content/saves.py`).
+- If several machines (ranks) write one step, we have the files of every rank.
 
-A name is *unlisted* once the catalog no longer offers it, for any reason. A *withdrawal* is a signed record
-without content that unlists a name. An author expires a checkpoint with a withdrawal that has
-`attrs.expired`. A name can also expire without one: by age, or because other authors have published enough
-later checkpoints.
+An author expires a checkpoint with a tombstone that has `attrs.expired`. A name can also expire without one:
+by age, or because other authors have published enough later checkpoints.
 """
 
 from collections.abc import Collection
@@ -67,9 +62,9 @@ class LastCheckpoints:
     def _is_replaced(self, record: Record, newest: Record) -> bool:
         """Return whether we hold a complete checkpoint that replaces `record`.
 
-        `newest` is the newest record of its name, usually the withdrawal by which the author expired it. A
-        withdrawal belongs to no save, and uses `attrs.partners` for the *successors* instead: the files that
-        replace the deleted one. Those are tried first, but any later checkpoint of the series will do too.
+        `newest` is the newest record of its name, usually the tombstone by which the author expired it. A
+        tombstone belongs to no save, and uses `attrs.partners` for the successors of the deleted file
+        instead. Those are tried first, but any later checkpoint of the series will do too.
         """
         names_successors = newest.withdrawn and newest.attrs.partners
         if names_successors:
@@ -84,9 +79,8 @@ class LastCheckpoints:
             return False
         if self._later_in_series(record, skip=()) is not None:
             return True
-        ended_outside_series = (
-            newest.attrs.expired and newest.series != record.series
-        )  # See `_is_later_save`.
+        # See `_is_later_save`.
+        ended_outside_series = newest.attrs.expired and newest.series != record.series
         if not ended_outside_series:
             return False
         return any(_is_later_save(record, held) for held in self._inventory.versions())
@@ -226,7 +220,7 @@ class LastCheckpoints:
     def has_thinner_successor(self, record: Record) -> bool:
         """Return whether we hold a later checkpoint of the series that lacks some files of this mirrored one.
 
-        Such a checkpoint is *thinner*: `step-200/` has only the weights, but `step-100/` the optimizer too.
+        Say, `step-200/` has only the weights, but `step-100/` the optimizer too.
         """
         if not is_mirrored(record):
             return False
@@ -239,8 +233,7 @@ class LastCheckpoints:
         Checkpoints are ordered by `position`: the time of saving, and then the numbers in their names.
 
         Another file of the same checkpoint cannot replace it, nor can a mirrored save that lacks some of the
-        files. Nor can what has no weights: a *bundle* of small companions such as `model.pth.sha256`, or a
-        *marker* such as an empty `DONE`.
+        files. Nor can what has no weights: a bundle or a marker.
         """
         if other.key == record.key:
             return other.sequence > record.sequence

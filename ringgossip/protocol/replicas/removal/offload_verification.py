@@ -4,13 +4,7 @@
 
 A plain pledge checks only a file's size and mtime. A verification reads every byte, and ends with a pledge.
 
-Terms:
-
-- A *pledge* is a holder's promise to keep its copy for ten minutes, so that another node can remove its own.
-- A *lasting* node is one that is not marked as ephemeral, as a spot instance would be.
-- Nodes that share a disk have the same `failure_domain`, and count as one copy.
-- An *entry* is the 72 bytes that name a version in messages: key hash, sequence and content hash (root).
-- A *staying* member is alive, is not about to leave, and has another disk than ours.
+Only *staying* members count: alive, not about to leave, and on another disk. Each failure domain counts once.
 """
 
 from dataclasses import dataclass, field

@@ -1,8 +1,8 @@
 """Move old versions from a keeper whose disk is full to nodes with room.
 
 A user turns `keep:` on, one trainer after another. The last three are left with every old game, and get no
-new ones. So a node that has stopped receiving offers some of its share to the others that have a limit. They
-rank before it (`Census.rank_holders`), so its own copies can then be evicted as usual.
+new ones. So a node that has stopped receiving offers some of those games to the others that have a limit.
+They rank before it (`Census.rank_holders`), so its own copies can then be evicted as usual.
 
 A node takes such a version only if it stays below the level at which a full disk resumes. So nothing moves
 back, and nothing moves at all in a cluster that is full.
@@ -59,11 +59,11 @@ class Rebalancing:
         self._freed_bytes += record.size
 
     def offer(
-        self, share: Iterable[Record], would_relieve: Callable[[Record, PeerId], bool], soon_freed: int
+        self, kept: Iterable[Record], would_relieve: Callable[[Record, PeerId], bool], soon_freed: int
     ) -> Out:
         """Offer versions to other nodes, until evicting them would let our disk receive again.
 
-        `share` are versions beyond our `keep:` that we hold for the cluster. `would_relieve` returns whether
+        `kept` are versions beyond our `keep:` that we hold for the cluster. `would_relieve` returns whether
         we could evict one if that peer held it too. `soon_freed` bytes are about to be evicted anyway.
         """
         if any(self._context.serving.is_pulled(record.root) for record in self._offered):
@@ -71,7 +71,7 @@ class Rebalancing:
         self._offered = []
         freed_bytes = self._freed_bytes + soon_freed
         out: Out = []
-        for record in share:
+        for record in kept:
             would_receive_again = self._rules.fits(record.kind, growth=-freed_bytes)
             if would_receive_again:
                 continue

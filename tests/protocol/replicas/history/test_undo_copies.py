@@ -32,8 +32,8 @@ def save(world, name, **terms):
 
 def rotate(world, *records):
     for record in records:
-        end = VersionAttributes(expired=True, series=record.series)
-        give_input(world.nodes[TRAINER], core(world, TRAINER).expire, record, end)
+        expiry = VersionAttributes(expired=True, series=record.series)
+        give_input(world.nodes[TRAINER], core(world, TRAINER).expire, record, expiry)
     world.run(5.0)
 
 

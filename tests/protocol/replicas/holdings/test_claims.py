@@ -84,9 +84,9 @@ def add_next_version(node, record, **terms):
 
 def supersede(node, record):
     """Give a copy a successor that continues it, and that ends as it did."""
-    end = node.m.catalog.get(record.key)
+    newest = node.m.catalog.get(record.key)
     successor = node.hold(record.name, record.kind, record.origin, metadata=record.metadata)
-    if end.withdrawn:
+    if newest.withdrawn:
         node.count_out(successor)
 
 

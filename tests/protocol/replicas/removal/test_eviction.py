@@ -209,8 +209,8 @@ def test_the_last_copies_of_kept_versions_stay() -> None:
     lose_games(world, 5)
     world.run(1500.0)
     for sequence in range(1, 5):
-        places = [index for index in (1, 2, 3) if sequence in versions(world, index)]
-        assert len(places) == 1, sequence
+        holder_indices = [index for index in (1, 2, 3) if sequence in versions(world, index)]
+        assert len(holder_indices) == 1, sequence
 
 
 def test_later_version_does_not_satisfy_an_exact_pledge() -> None:

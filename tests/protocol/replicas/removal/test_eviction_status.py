@@ -23,7 +23,7 @@ class Status:
 
 STATUSES = {
     "a model that is being evicted is no news": Status(holders=("trainer", "here"), code=None),
-    "a keeper's share gets a note": Status(holders=("here", "trainer"), code="keep_reached", remedy="wait"),
+    "a keeper's extras get a note": Status(holders=("here", "trainer"), code="keep_reached", remedy="wait"),
     "the last replica needs another node that wants it": Status(
         holders=("here",), code="keep_blocked", remedy="add a node ... wants"
     ),

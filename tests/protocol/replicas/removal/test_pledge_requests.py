@@ -34,12 +34,12 @@ SCANS = {
     "a database that still grows stays": Scan(kind="games", still_grows=True, asks=()),
     "a file that repair brought back once is evicted again": Scan(times_brought_back=1, asks=("trainer",)),
     "after the second time it stays": Scan(times_brought_back=2, asks=()),
-    "a keeper tries to pass its share of models on": Scan(holders=("here", "trainer"), asks=("trainer",)),
-    "it keeps its share of games": Scan(kind="games", holders=("here", "trainer"), asks=()),
+    "a keeper tries to pass its old models on": Scan(holders=("here", "trainer"), asks=("trainer",)),
+    "it keeps its old games": Scan(kind="games", holders=("here", "trainer"), asks=()),
     "it binds no holder if their pledges would be too few": Scan(
         copies=2, holders=("here", "trainer"), other_trainers=("second-trainer",), asks=()
     ),
-    "it leaves its share to no token node": Scan(holders=("here", "token-trainer"), asks=()),
+    "it leaves its old files to no token node": Scan(holders=("here", "token-trainer"), asks=()),
 }
 
 
@@ -96,7 +96,7 @@ def test_other_holders_are_asked_only_after_the_keepers_timeout(row):
 
 @dataclass(kw_only=True)
 class Answer:
-    """We have asked a trainer and a token node to take over our share. They have ten seconds to answer."""
+    """We have asked a trainer and a token node to take our old files. They have ten seconds to answer."""
 
     pledged_by: str
     after_seconds: float = 1.0
