@@ -183,12 +183,8 @@ class BucketJobs:
         if tip is not None and tip.entry == entry_of(record) and self._bucket.has(record):
             return jobs.Uploaded(is_base=False)
         with suppress(Damaged):
-            if (
-                tip is not None
-                and tip.form is ObjectFormat.FILE
-                and KINDS[record.kind].live
-                and not job.is_earlier
-            ):
+            is_growing = KINDS[record.kind].live and not job.is_earlier
+            if tip is not None and tip.form is ObjectFormat.FILE and is_growing:
                 description = self._following(index.read(tip)[0], job)
         index.put(layout.file_key(record))
         self._bucket.manifests[record.root] = self._disk.manifests[record.root]

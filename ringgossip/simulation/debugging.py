@@ -337,8 +337,8 @@ def shrink(plan: Sequence[Fault], fails: Fails, budget: Budget | None = None) ->
     if tried([]):
         return []
     least = fewer(list(plan), tried)
-    for place in range(len(least)):
-        least = _simpler(least, place, tried)
+    for index in range(len(least)):
+        least = _simpler(least, index, tried)
     # Simplifying one fault may have made another unnecessary.
     return fewer(least, tried)
 
@@ -364,10 +364,10 @@ def fewer(plan: list[_T], fails: Callable[[Sequence[_T]], bool]) -> list[_T]:
     return plan
 
 
-def _simpler(plan: list[Fault], place: int, fails: Fails) -> list[Fault]:
+def _simpler(plan: list[Fault], index: int, fails: Fails) -> list[Fault]:
     while True:
-        for simpler in _simplifications(plan[place]):
-            candidate = [*plan[:place], simpler, *plan[place + 1 :]]
+        for simpler in _simplifications(plan[index]):
+            candidate = [*plan[:index], simpler, *plan[index + 1 :]]
             if fails(candidate):
                 plan = candidate
                 break

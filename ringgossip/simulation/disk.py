@@ -96,7 +96,7 @@ class Disk:
     _by_root: dict[bytes, dict[tuple[ArtifactKey, int], Holding]] = field(default_factory=dict)
     _by_key: dict[ArtifactKey, dict[int, Holding]] = field(default_factory=dict)
     _staged: dict[bytes, list[tuple[str, bool]]] = field(default_factory=dict)  # root -> (path, of_user)
-    _places: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
+    _by_hash: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
     _journal: list[Callable[[], object]] = field(default_factory=list)  # undo log of unsynced writes
 
     # --- starting, syncing, crashing ---------------------------------------------------
@@ -174,7 +174,7 @@ class Disk:
         index = (self.records, self.archived, self.certificates, self.flags)
         for table in (*index, self.manifests, self.holdings, self.partials):
             table.clear()
-        for more in (self.reserved, self._staged, self._places, self.damaged, self._by_root, self._by_key):
+        for more in (self.reserved, self._staged, self._by_hash, self.damaged, self._by_root, self._by_key):
             more.clear()
         self.previous.clear()
         self._journal.clear()
@@ -319,9 +319,9 @@ class Disk:
         self.manifests[record.root] = manifest
         copying = 0
         for index in range(manifest.chunk_count):
-            place = self._places.get(manifest.chunk_hash(index))
+            location = self._by_hash.get(manifest.chunk_hash(index))
             # The same content may be stored under another name.
-            elsewhere = place is not None and (place[0] != record.root or self.has(record.root))
+            elsewhere = location is not None and (location[0] != record.root or self.has(record.root))
             if elsewhere and not partial.have >> index & 1:
                 copying |= 1 << index
         return partial.have, copying
@@ -334,8 +334,8 @@ class Disk:
             return 0, copying
         for index in bits_of(copying):
             hash_ = partial.manifest.chunk_hash(index)
-            place = self._places.get(hash_)
-            if place is not None and self.read(*place) == hash_:
+            location = self._by_hash.get(hash_)
+            if location is not None and self.read(*location) == hash_:
                 copied |= 1 << index
         partial.have |= copied
         return copied, copying & ~copied
@@ -389,15 +389,15 @@ class Disk:
 
     def _hold(self, holding: Holding) -> None:
         record = holding.record
-        if (rival := self.holdings.get((record.key, record.sequence))) is not None:
-            self._remove(rival.record)  # Its author signed two contents with one sequence.
+        if (conflicting := self.holdings.get((record.key, record.sequence))) is not None:
+            self._remove(conflicting.record)  # Its author signed two contents with one sequence.
         self._journal.append(lambda: self.lose(record))
         self.holdings[record.key, record.sequence] = holding
         self._by_root.setdefault(record.root, {})[record.key, record.sequence] = holding
         self._by_key.setdefault(record.key, {})[record.sequence] = holding
         manifest = self.manifests[record.root]
         for index in range(manifest.chunk_count):
-            self._places[manifest.chunk_hash(index)] = (record.root, index)
+            self._by_hash[manifest.chunk_hash(index)] = (record.root, index)
 
     def _holding_of(self, root: bytes) -> Holding | None:
         return next(iter(self._by_root.get(root, {}).values()), None)
@@ -425,8 +425,8 @@ class Disk:
             return
         for index in range(manifest.chunk_count):
             hash_ = manifest.chunk_hash(index)
-            if self._places.get(hash_, (b"",))[0] == record.root:
-                del self._places[hash_]
+            if self._by_hash.get(hash_, (b"",))[0] == record.root:
+                del self._by_hash[hash_]
 
     def lose(self, record: Record) -> None:
         """Remove a copy that is damaged or missing, and record the loss."""

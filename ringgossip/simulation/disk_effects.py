@@ -164,10 +164,10 @@ class DiskEffects:
             found: dict[bytes, bytes] = {}
             for manifest in self.disk.manifests.values():
                 if manifest.level_count > 1:
-                    places = manifest.pages_by_hash()
+                    positions = manifest.pages_by_hash()
                     for _, _, hash_ in effect.pages:
-                        if hash_ in places:
-                            found[hash_] = manifest.page(*places[hash_])
+                        if hash_ in positions:
+                            found[hash_] = manifest.page(*positions[hash_])
             return self._core().pages_found(effect.root, found, now)
 
         self.later(_READY_SECONDS, answer)
@@ -258,8 +258,8 @@ class DiskEffects:
         record = effect.record
         held = None if record is None else self.disk.holdings.get((record.key, record.sequence))
         # A shared disk has a folder for each node.
-        place = "" if held is None else f"{self.signer.certificate.name}/{held.path}"
-        answer: list[Effect] = [Send(effect.peer, SharedPath(effect.entry, place), LINK)]
+        location = "" if held is None else f"{self.signer.certificate.name}/{held.path}"
+        answer: list[Effect] = [Send(effect.peer, SharedPath(effect.entry, location), LINK)]
         self.later(_READY_SECONDS, lambda now: answer)
 
     def _check_location(self, effect: core.CheckLocation) -> None:
@@ -456,14 +456,14 @@ class Bodies:
         if end is None or self._link_to(effect.peer) is not end:
             return []
         manifest = self._store.disk.manifests.get(effect.root)
-        found = [] if manifest is None else [manifest.find_page(*place) for place in effect.pages]
+        found = [] if manifest is None else [manifest.find_page(*position) for position in effect.pages]
         pages = [page for page in found if page is not None]
         if len(pages) < len(effect.pages):
             refusal = NoChunks(effect.request, effect.root, (), "no such page here")
             return [Send(effect.peer, refusal, LINK)]
         older: dict[bytes, bytes] = {}
-        for place, base in zip(effect.pages, effect.bases, strict=False):
+        for position, base in zip(effect.pages, effect.bases, strict=False):
             for version in self._store.disk.versions(effect.root):
-                if version.identity(*place) == base:
-                    older[base] = version.page(*place)
+                if version.identity(*position) == base:
+                    older[base] = version.page(*position)
         return [Send(effect.peer, page, LINK) for page in answers_to(effect, pages, older)]

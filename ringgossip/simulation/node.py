@@ -82,7 +82,7 @@ class Shared:
     checks: Observer | None = None
     lies: bool = False  # A Byzantine peer exists, so malformed messages are expected.
     published: Callable[["Node", Published | PublishRefused], None] = lambda node, answer: None
-    check_copy: Callable[["Node", Record, str], str] = lambda node, record, place: "nothing is there"
+    check_copy: Callable[["Node", Record, str], str] = lambda node, record, location: "nothing is there"
     bucket: SimulatedBucket = field(init=False)
 
     def __post_init__(self) -> None:

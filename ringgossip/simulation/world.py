@@ -496,9 +496,9 @@ class World:
             core = node.core
             node.give(VERB, 0, core.new_gossip_key, order.packed)
 
-    def _check_shared_copy(self, node: Node, record: Record, place: str) -> str:
+    def _check_shared_copy(self, node: Node, record: Record, location: str) -> str:
         """Check a peer's copy on shared storage. Return why it is unusable, or "" if it is usable."""
-        name, _, path = place.partition("/")
+        name, _, path = location.partition("/")
         group = self.specs[node.index].storage_group
         for other in self.nodes:
             held = other.disk.holdings.get((record.key, record.sequence))

@@ -278,8 +278,8 @@ def test_median_and_p90_finish_times_match_max_min_fairness(
     kernel.run(1000.0)
     measured = sorted(pipe.arrived[0][1] for pipe in pipes)
     for share in (0.5, 0.9):
-        place = int(share * len(flows))
-        assert measured[place] == pytest.approx(exact[place], rel=tolerance), share
+        index = int(share * len(flows))
+        assert measured[index] == pytest.approx(exact[index], rel=tolerance), share
 
 
 @pytest.mark.parametrize("kind", [Pieces, Fluid, Unlimited])

@@ -23,7 +23,7 @@ LINE = 1e6  # the reader's limit, in bytes per second
 CHUNK = 65536
 
 
-def thin_reader(seed: int = 1, places: int | None = None, **reader: Any) -> World:
+def thin_reader(seed: int = 1, slots: int | None = None, **reader: Any) -> World:
     """Return a world with a rate-limited reader, an ephemeral source and a persistent source."""
     rules = RuleSettings(
         want=("games", "models"), copies=0, bandwidth=Bandwidth(receive_bytes_per_second=LINE)
@@ -32,7 +32,7 @@ def thin_reader(seed: int = 1, places: int | None = None, **reader: Any) -> Worl
     giver = RuleSettings(want=(), copies=0, strategy="hybrid")
     world = World(
         [
-            PeerSpec("reader", up=10e6, down=20e6, rules=rules, max_concurrent=places, **reader),
+            PeerSpec("reader", up=10e6, down=20e6, rules=rules, max_concurrent=slots, **reader),
             PeerSpec("spot", ephemeral=True, up=10e6, down=20e6, rules=giver),
             PeerSpec("stays", up=10e6, down=20e6, rules=giver),
         ],
@@ -104,7 +104,7 @@ def test_sources_share_the_receive_limit_by_drain_urgency() -> None:
 def test_ephemeral_sources_files_arrive_first_in_proportion_to_weight() -> None:
     shares = []
     for seed in range(16):
-        world = thin_reader(seed, places=1)
+        world = thin_reader(seed, slots=1)
         names = [(peer, number) for peer in (1, 2) for number in range(30)]
         Random(seed).shuffle(names)  # no order of publication favours either
         taken = Taken(world)

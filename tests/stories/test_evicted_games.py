@@ -80,9 +80,8 @@ def test_keeper_of_a_predecessor_is_not_late_for_the_file_that_it_has_evicted():
     clean_up(world, recreated=True)
     player, trainer = core(world, 0), core(world, 1)
     newest = player.query.latest("games", "old.db")
-    player.machines.replica_map.apply_announcement(
-        Holding(b"", entry_of(newest)), trainer.me
-    )  # as after its eviction
+    removal = Holding(b"", entry_of(newest))  # as after its eviction
+    player.machines.replica_map.apply_announcement(removal, trainer.me)
     assert player.machines.replica_map.latest_sequences(newest.key.hash)[trainer.me] == 1
     assert player.query.missing_versions.of(newest.key, trainer.me) is None
 

@@ -432,7 +432,7 @@ def test_offloaded_log_leaves_its_emptied_path_to_another_author() -> None:
     assert [record.origin for record in ending.chores("a").delivered.values()] == ["b"]
 
 
-def test_lone_new_node_delivers_a_model_whose_rival_has_outlived_its_lifetime() -> None:
+def test_lone_new_node_delivers_a_model_although_another_authors_has_outlived_its_lifetime() -> None:
     ending = play(f"""
         peers:
           - {{name: a}}
@@ -480,7 +480,7 @@ def test_later_model_still_counts_after_its_author_has_lost_its_data_folder() ->
     assert [record.origin for record in ending.chores("c").delivered.values()] == ["a"]
 
 
-def test_file_that_was_cut_and_is_written_again_leaves_with_its_save() -> None:
+def test_file_that_was_truncated_and_is_written_again_leaves_with_its_save() -> None:
     ending = play("""
         peers:
           - {name: a, share: [{kind: models, mirror: true}]}
@@ -541,7 +541,7 @@ def test_checkpoint_that_a_mirror_ends_for_an_older_renamed_one_can_be_brought_b
           - rollback: {by: a, name: step-11, back: 0, at: 50}
         faults: [crash: {peer: a, at: 7.5, seconds: 2.5}]
     """)
-    assert "a/step-11@3" in map(short, ending.chores("b").delivered.values())  # The second was its end.
+    assert "a/step-11@3" in map(short, ending.chores("b").delivered.values())  # The second was its tombstone.
 
 
 def test_pin_that_has_not_left_is_lost_with_its_authors_disk() -> None:

@@ -30,7 +30,7 @@ def test_reader_keeps_the_last_whole_save_of_a_killed_program() -> None:
     assert ending.user("a").files.all["models", "step-2/state"].failed_check
 
 
-def test_save_that_leaves_beside_a_cut_file_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_save_that_leaves_beside_a_truncated_file_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Holds, "update", lambda holds, now: None)
     with pytest.raises(AssertionError, match="grouped wrongly"):
         play(KILLED)
@@ -58,12 +58,8 @@ def test_time_of_writing_is_no_pause_between_saves_that_leave_no_quiet() -> None
         safety: 70
         workload: [{{checkpoints: {{{IN_PLACE}, pointer: done, at: 5.5, saves: 5, writing: 3, every: 2}}}}]
     """)
-    assert delivered(ending) == [
-        "a/done@3",
-        "a/model@3",
-        "a/rest@3",
-        "a/state@3",
-    ]  # Two saves show the rhythm.
+    # Two saves show when one is complete.
+    assert delivered(ending) == ["a/done@3", "a/model@3", "a/rest@3", "a/state@3"]
 
 
 def test_drain_between_two_files_sends_no_part_of_a_usual_save() -> None:
@@ -92,7 +88,7 @@ def test_peer_that_starts_while_its_program_saves_sends_no_part(program: str, do
     assert delivered(ending) == ["a/model@1", "a/rest@1", "a/state@1"]
 
 
-def test_cut_file_holds_the_files_of_its_save_from_before_the_start() -> None:
+def test_truncated_file_holds_the_files_of_its_save_from_before_the_start() -> None:
     ending = play(f"""
         {PEERS}
         safety: 55
@@ -104,7 +100,7 @@ def test_cut_file_holds_the_files_of_its_save_from_before_the_start() -> None:
     assert delivered(ending) == []
 
 
-def test_cut_file_holds_the_unsent_save_whose_file_it_has_overwritten() -> None:
+def test_truncated_file_holds_the_unsent_save_whose_file_it_has_overwritten() -> None:
     ending = play(f"""
         {PEERS}
         safety: 60
@@ -138,7 +134,7 @@ def test_time_that_a_file_was_held_does_not_make_the_next_save_overdue() -> None
     assert [name.rpartition("/")[2] for name in delivered(ending)].count("state@1") == 1
 
 
-def test_saves_from_before_the_start_teach_what_a_cut_file_holds() -> None:
+def test_saves_from_before_the_start_teach_what_a_truncated_file_holds() -> None:
     files = 'files: ["s-{n}/r0", "s-{n}/r1", "s-{n}/r2"], size: 4 KiB, saves: 4, every: 7'
     ending = play(f"""
         {PEERS}

@@ -12,7 +12,7 @@ from ringgossip.events import ArtifactCompleted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Reserve
 from ringgossip.simulation.checks.invariants import queries_of, running
-from ringgossip.simulation.checks.periodic import place_of
+from ringgossip.simulation.checks.periodic import domain_of
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.world import World
 
@@ -79,9 +79,9 @@ class CostChecks:
                 present.append(holder)
             elif is_lasting and seconds < rules.repair_after_seconds and holder is not author:
                 expected.append(holder)
-        disks = len({place_of(world, holder) for holder in present})
+        disks = len({domain_of(world, holder) for holder in present})
         is_safe = disks >= (2 if len(expected) == 1 else 3)
-        copies = {place_of(world, holder) for holder in (*present, *expected)} - {place_of(world, author)}
+        copies = {domain_of(world, holder) for holder in (*present, *expected)} - {domain_of(world, author)}
         if expected and is_safe and len(copies) >= rules.copies_of(record.kind):
             names = ", ".join(holder.name for holder in expected)
             text = f"copies {record.key.text}, although {disks} disks have it and {names} may yet return"

@@ -245,8 +245,8 @@ class Checks:
         holding = node.disk.holdings.get((record.key, record.sequence))
         if holding is None:
             return
-        place = node.index, record.key
-        self._evicted[place] = max(record.sequence, self._evicted.get(place, 0))
+        copy = node.index, record.key
+        self._evicted[copy] = max(record.sequence, self._evicted.get(copy, 0))
         if self.removals_are_judged:
             return
         query = None if node.core is None else node.core.query
@@ -461,23 +461,23 @@ def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
     accepts = world.network.accepts
     for node, query in queries_of(nodes).items():
         group = world.specs[node.index].storage_group
-        mates = [
+        same_disk = [
             other
             for other in nodes
             if group is not None and other is not node and world.specs[other.index].storage_group == group
             if accepts[node.index] or accepts[other.index]
         ]
-        for record in query.listed() if mates else ():
+        for record in query.listed() if same_disk else ():
             version = (record.key, record.sequence)
             code = getattr(query.our_verdict(record), "code", "")
             if node.disk.holds(*version) or code != "storage_group":
                 continue
-            if any(version in mate.disk.holdings for mate in mates) and not query.has_shared_copy(record):
+            if any(version in one.disk.holdings for one in same_disk) and not query.has_shared_copy(record):
                 found.append(f"L1: {node.name} does not show {record.key.text} {record.sequence}")
     return found
 
 
-def place_problems(world: Cluster) -> list[str]:
+def placement_problems(world: Cluster) -> list[str]:
     """Check that each artifact is exactly where the rules place it. Only for clusters that do not change."""
     nodes = running(world)
     found = [*_copies(nodes), *_stored(nodes)]

@@ -1,4 +1,4 @@
-"""Data life-cycle promises: what reached a lasting (non-ephemeral) node stays available until it expires.
+"""Data life-cycle promises: what reached a lasting node stays available until it expires.
 
 The checks track expiry themselves, from the authors' `retention:` rules and the world's clock. They do not
 consult any catalog, so they also catch a peer that expires something too early.

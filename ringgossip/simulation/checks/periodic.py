@@ -283,7 +283,7 @@ def may_hold(spec: PeerSpec, record: Record) -> bool:
     return may_read(spec, record) and not refusal_of(spec, record.kind)
 
 
-def place_of(world: World, node: Node) -> object:
+def domain_of(world: World, node: Node) -> object:
     """Return a node's failure domain: its storage group, or else the node itself."""
     group = world.specs[node.index].storage_group
     return node.index if group is None else group
@@ -300,9 +300,9 @@ def target_problems(world: World) -> list[str]:
         for record in query.listed():
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
-            elsewhere = [other for other in there if place_of(world, other) != place_of(world, node)]
-            may = {place_of(world, one) for one in elsewhere if may_hold(specs[one.index], record)}
-            have = {place_of(world, one) for one in elsewhere if one.disk.holds(record.key, record.sequence)}
+            elsewhere = [other for other in there if domain_of(world, other) != domain_of(world, node)]
+            may = {domain_of(world, one) for one in elsewhere if may_hold(specs[one.index], record)}
+            have = {domain_of(world, one) for one in elsewhere if one.disk.holds(record.key, record.sequence)}
             wanted = min(specs[node.index].rules.copies_of(record.kind), len(may))
             if len(have) < wanted:
                 found.append(f"target: {record.key.text} is at {len(have)} other places, not at {wanted}")

@@ -263,10 +263,10 @@ class Witness:
         oracle, record = self.updated_oracle(), effect.record
         oracle.downloaded(node.name, record)
         self._downloads[node.index].ended(record, completed=True)
-        rival = node.disk.holdings.get((record.key, record.sequence))
-        if rival is not None and rival.record.root != record.root:  # It is overwritten without a `Drop`.
+        held = node.disk.holdings.get((record.key, record.sequence))
+        if held is not None and held.record.root != record.root:  # It is overwritten without a `Drop`.
             oracle.machines[node.name].held = [*oracle.machines[node.name].held, record]
-            oracle.removes(node.name, rival.record)
+            oracle.removes(node.name, held.record)
 
     def _arrived(self, node: Node, event: ArtifactCompleted) -> None:
         self.updated_oracle()  # The copy makes its version safe, even if its machine is lost a moment later.

@@ -285,7 +285,7 @@ class _Drawing:
     def _terms(self) -> None:
         self._write(self._one(({"keep_versions": self._one((1, 3))}, {"expires": self._one((10, 30))})))
 
-    def _begin_again(self) -> None:
+    def _recreate(self) -> None:
         if DATABASE in self._subjects:
             self._write({"begin_again": True}, [DATABASE])
 
@@ -455,7 +455,7 @@ class _Drawing:
     def story(self) -> Data:
         self._features()
         files = (self._burst, self._copy_in, self._terms, self._republish, self._delete, self._rename)
-        games = (self._begin_again, self._delete_games)
+        games = (self._recreate, self._delete_games)
         commands = (
             self._withdraw,
             self._pin,

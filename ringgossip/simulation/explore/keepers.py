@@ -53,7 +53,7 @@ class KeeperDrawing:
     def _clean_up(self) -> None:
         self._save(self._one(self._players), _DATABASE, delete_games=self._one((5, 20)))
 
-    def _begin_again(self) -> None:
+    def _recreate(self) -> None:
         self._save(self._one(self._players), _DATABASE, games=10, begin_again=True)
 
     def _replace_player(self) -> None:
@@ -96,7 +96,7 @@ class KeeperDrawing:
         peers = self._peers()
         for player in self._players:
             self._save(player, _DATABASE, games=30)
-        writes = (self._play, self._finish_job, self._clean_up, self._clean_up, self._begin_again)
+        writes = (self._play, self._finish_job, self._clean_up, self._clean_up, self._recreate)
         for _ in range(self._one((2, 4))):
             self._one((*writes, self._replace_player))()
         self._finish_job()

@@ -30,8 +30,8 @@ EXPLORATION = Story("explore", hooks=Hooks(draw=drawn))
 def fault_of(outcome: Outcome) -> str:
     """Return what failures with the same cause have in common; empty for a seed that passed."""
     if outcome.failure == "crash":
-        places = re.findall(r"\(in \S+\)", outcome.detail)
-        return " ".join(("crash:", outcome.detail.partition(":")[0], *places[-1:]))
+        locations = re.findall(r"\(in \S+\)", outcome.detail)
+        return " ".join(("crash:", outcome.detail.partition(":")[0], *locations[-1:]))
     if outcome.failure in GUARANTEES:
         return f"{outcome.failure}: {outcome.detail.split(': ')[1]}"
     return outcome.failure
@@ -86,8 +86,8 @@ def simplest(story: Data, fails: Callable[[Data], bool]) -> Data:
     while story is not before:
         before = story
         fewer([(block, step) for block in _STEPS for step in story[block]], fails_with)
-        for place in reversed(list(_optional(story))):
-            adopt(_without(story, place))
+        for path in reversed(list(_optional(story))):
+            adopt(_without(story, path))
     return story
 
 
@@ -96,10 +96,10 @@ def _optional(story: Data) -> Iterator[tuple[Any, ...]]:
     for number, peer in enumerate(story["peers"]):
         for key in [key for key in peer if key != "name"]:
             if key == "retention":
-                for place, rule in enumerate(peer[key]):
+                for index, rule in enumerate(peer[key]):
                     terms = (term for term in rule if term not in ("kind", "match"))
-                    yield from (("peers", number, key, place, term) for term in terms)
-                    yield "peers", number, key, place
+                    yield from (("peers", number, key, index, term) for term in terms)
+                    yield "peers", number, key, index
             yield "peers", number, key
         yield "peers", number
     for block in _STEPS:

@@ -274,9 +274,9 @@ class BitRot(Fault):
     def begin(self, world: World) -> Undo:
         disk = world.nodes[self.peer].disk
         roots = sorted({holding.record.root for holding in disk.holdings.values()})
-        places = [(root, index) for root in roots for index in range(disk.manifests[root].chunk_count)]
-        if places:
-            disk.damaged[places[int(self.chance * len(places)) % len(places)]] = b"rot".ljust(32, b"\0")
+        chunks = [(root, index) for root in roots for index in range(disk.manifests[root].chunk_count)]
+        if chunks:
+            disk.damaged[chunks[int(self.chance * len(chunks)) % len(chunks)]] = b"rot".ljust(32, b"\0")
         return None
 
 
@@ -511,9 +511,9 @@ class Swizzle(Fault):
 
         def shuffled() -> list[int]:
             order = list(chosen)
-            for place in range(len(order) - 1, 0, -1):
-                other = below(generator, place + 1)
-                order[place], order[other] = order[other], order[place]
+            for position in range(len(order) - 1, 0, -1):
+                other = below(generator, position + 1)
+                order[position], order[other] = order[other], order[position]
             return order
 
         def end() -> None:

@@ -6,7 +6,7 @@ It shares no code with `protocol/`, so a wrong rule there cannot make itself loo
 
 GUARANTEES = {
     "nothing_lost": "no deletion loses data that the user did not end",
-    "epochs_kept": "a database that is begun again does not supersede the earlier one",
+    "epochs_kept": "a database that is recreated does not supersede the earlier one",
     "latest_counts": "the last deliberate publication counts, and nothing that ended comes back",
     "slow_served": "a slow node still gets checkpoints",
     "reports_true": "what a command reports is true",

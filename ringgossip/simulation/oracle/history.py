@@ -1,6 +1,5 @@
 """Check in a simulation that no node deletes a version which its history should have kept.
 
-The *history* is where a node keeps the versions that were replaced or deleted, so that the user can go back.
 The guarantee: with room to spare, a node keeps each version of a shared folder that it has held, whatever its
 name, unless the user has ended it. The limit of a week is not modelled, since no simulation lasts that long.
 

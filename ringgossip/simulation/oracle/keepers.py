@@ -1,8 +1,8 @@
 """Check that the games which `keep:` has evicted keep their copies, also those that a clean-up has deleted.
 
 Three trainers have a database, and its player deletes the oldest games. Those are now only in an earlier
-state on the trainers. `keep:` evicts that state from one trainer, which relies on the other two, its
-*keepers*. If they are lost one after another, repair must replace the first before the second goes.
+state on the trainers. `keep:` evicts that state from one trainer, which relies on the other two, its keepers.
+If they are lost one after another, repair must replace the first before the second goes.
 
 The other checks ignore deleted games: without `keep:`, the nodes that had them keep them, and no more is
 promised.

@@ -79,9 +79,9 @@ class Machine:
         named = [
             other for key, other in self.known.items() if key._replace(origin=record.origin) == record.key
         ]
-        rivals = [other.root for other in named if other.origin != record.origin]
-        has_equal = record.root in rivals or self.known.get(record.key, record).root in rivals
-        return record.origin != self.name and (len(rivals) > 1 or has_equal)
+        other_roots = [other.root for other in named if other.origin != record.origin]
+        has_equal = record.root in other_roots or self.known.get(record.key, record).root in other_roots
+        return record.origin != self.name and (len(other_roots) > 1 or has_equal)
 
     def wants_all(self, kind: str) -> bool:
         """Return whether it wants a copy of every artifact of a kind."""
@@ -106,7 +106,7 @@ class Version:
 
     @property
     def keeps_previous(self) -> bool:
-        """Whether holders owe the user one step back from this version, or from its end in a mirror."""
+        """Whether holders owe the user one step back from this version, or from its deletion in a mirror."""
         return self.asked.is_shared and self.key.kind == "models" and self.versions[1] != 1
 
     @property
@@ -119,7 +119,7 @@ class Version:
 
     @property
     def position(self) -> float:
-        """Its place in a series: the file's time, but no later than its publication."""
+        """Its position in a series: the file's time, but no later than its publication."""
         attrs = self.records[0].attrs
         return min(attrs.modified_ns / 1e9, attrs.published_at / 1e3)
 
@@ -228,12 +228,12 @@ class Ledger:
     def since(self, record: Record) -> list[Record]:
         """Return this record and those that follow it, by number or in time: a new data folder mixes them."""
         records = list(self.signed[record.key])
-        place = records.index(record)
+        index = records.index(record)
         return [
-            one for number, one in enumerate(records) if number >= place or one.sequence >= record.sequence
+            one for number, one in enumerate(records) if number >= index or one.sequence >= record.sequence
         ]
 
-    # --- ends -------------------------------------------------------------------------------------
+    # --- ended versions ---------------------------------------------------------------------------
 
     def is_renamed(self, record: Record) -> bool:
         """Return whether a version's file was renamed. Like an expiry by count, that uncovers nothing."""
@@ -245,13 +245,13 @@ class Ledger:
 
     def may_be_aged(self, record: Record) -> bool:
         """Return whether a lifetime that the artifact has had since this record has passed."""
-        ends = [one.expires_at for one in self.since(record) if one.expires_at]
+        expiries = [one.expires_at for one in self.since(record) if one.expires_at]
         if (
             KINDS[record.kind].live or record in self.offloaded
         ):  # An earlier epoch ages from its own last version.
             lifetimes = (one.attrs.lifetime for one in self.since(record) if one.expires_at)
-            ends += [record.attrs.published_at // 1000 + lifetime for lifetime in lifetimes]
-        return any(end <= self.now + self.slack for end in ends)
+            expiries += [record.attrs.published_at // 1000 + lifetime for lifetime in lifetimes]
+        return any(expiry <= self.now + self.slack for expiry in expiries)
 
     def may_be_outnumbered(self, record: Record) -> bool:
         """Return whether a mirror may have expired it, or `newest: N` because N newer names were safe."""

@@ -34,15 +34,15 @@ class Outcome:
         self._oracle = oracle
         self._ledger = oracle.ledger
         self._ended: dict[ArtifactKey, Record] = {}  # the newest record that some node showed as ended
-        self._storing: dict[tuple[str, Record], float] = {}  # since when an uploading node shows such an end
-        self._stored: dict[ArtifactKey, Record] = {}  # ends that a node has had the time to store
+        self._storing: dict[tuple[str, Record], float] = {}  # since when an uploading node shows one
+        self._stored: dict[ArtifactKey, Record] = {}  # ended records that a node has had the time to store
         self.folders: dict[str, Folder] = {}  # by machine
         self.keepers = Keepers(oracle)
 
     def _running(self) -> list[Machine]:
         return [machine for machine in self._oracle.machines.values() if machine.running]
 
-    def note_ends(self) -> None:
+    def note_ended(self) -> None:
         """Judge and remember what is shown as withdrawn or expired now. Call this periodically."""
         for key, records in self._ledger.signed.items():
             last = next(reversed(records))
@@ -99,8 +99,8 @@ class Outcome:
                 yield Violation(guarantee, fault, f"{name} on {here.name}")
             if counting is not None:
                 hidden_by = [one for one in hiding if oracle.hides(here, one, counting)]
-                for fault, rivals in (("an earlier version counts", available), (UNCOVERED, hidden_by)):
-                    if (winner := oracle.winner(counting, rivals.__contains__)) is not None:
+                for fault, candidates in (("an earlier version counts", available), (UNCOVERED, hidden_by)):
+                    if (winner := oracle.winner(counting, candidates.__contains__)) is not None:
                         detail = f"{label(counting)} on {here.name}, not {label(winner.records[-1])}"
                         yield Violation("latest_counts", fault, detail)
             folder = self.folders[here.name]
@@ -123,13 +123,13 @@ class Outcome:
     def _listing(self, here: Machine) -> Iterator[Violation]:
         ledger = self._ledger
         for key, newest in here.known.items():
-            end, why = self._ended.get(key), here.unlisted(newest)
+            ended, why = self._ended.get(key), here.unlisted(newest)
             is_last = newest == next(reversed(ledger.signed[key]))
             if why == "expired" and is_last and key in self._oracle.protected:
                 yield Violation("reports_true", "an artifact that its author pinned is expired", key.text)
             if why:
                 continue
-            if end is not None and _has_outlasted(newest, end) and not self._was_revived(end):
+            if ended is not None and _has_outlasted(newest, ended) and not self._was_revived(ended):
                 yield Violation("latest_counts", "an artifact came back after its end", label(newest))
             if here.stores and self._is_ended_in_bucket(newest):
                 yield Violation("latest_counts", "the bucket brought back what had ended", label(newest))
@@ -146,22 +146,22 @@ class Outcome:
                 yield Violation("reports_true", "an artifact with a copy is listed as lost", detail)
 
     def _is_ended_in_bucket(self, record: Record) -> bool:
-        end = self._stored.get(record.key)
-        if end is None or record.sequence > end.sequence or self._was_revived(end):
+        ended = self._stored.get(record.key)
+        if ended is None or record.sequence > ended.sequence or self._was_revived(ended):
             return False
-        # An end by age depends on clocks, and its version may have expired before its upload.
-        return end.withdrawn or not end.expires_at
+        # An expiry by age depends on clocks, and its version may have expired before its upload.
+        return ended.withdrawn or not ended.expires_at
 
-    def _was_revived(self, end: Record) -> bool:
-        """Return whether a user published or pinned an artifact, or changed its content, after `end`.
+    def _was_revived(self, ended: Record) -> bool:
+        """Return whether a user published or pinned an artifact, or changed its content, after `ended`.
 
-        By the manual, games also return if a new data folder has signed them without knowing their end.
+        By the manual, games also return if a new data folder has signed them without knowing that they ended.
         """
-        causes = self._ledger.signed[end.key]
-        later = list(causes)[list(causes).index(end) + 1 :]
-        if end.kind == "games" and any(new.store != end.store and new.sequence == 1 for new in later):
+        causes = self._ledger.signed[ended.key]
+        later = list(causes)[list(causes).index(ended) + 1 :]
+        if ended.kind == "games" and any(new.store != ended.store and new.sequence == 1 for new in later):
             return True
-        return any(one.root != end.root or causes[one] in (Cause.USER, Cause.PIN) for one in later)
+        return any(one.root != ended.root or causes[one] in (Cause.USER, Cause.PIN) for one in later)
 
     def _is_outnumbered(self, here: Machine, record: Record) -> bool:
         """Return whether a running author has N newer names that are safe, and a rule that expires this."""
@@ -227,7 +227,7 @@ class Outcome:
             elif is_overdue and not shown.explains_expiry:
                 yield Violation("reports_true", "a lifetime has passed, and `status` is silent", what)
             elif is_expired and held[-1] in ledger.rotated and key.kind == "models":
-                if self._has_later_end(here, newest) and not self._may_be_leased(here, key):
+                if self._has_later_tombstone(here, newest) and not self._may_be_leased(here, key):
                     yield Violation("space_returns", "more than one ended checkpoint stays", what)
             elif is_expired and self._has_newer(here, held[-1]):
                 yield Violation("space_returns", "an expired copy stays", what)
@@ -275,16 +275,16 @@ class Outcome:
         is_wanted = bool(requesters) or (KINDS[key.kind].has_games and self._oracle.has_collectors)
         return here.name in requesters or (is_wanted and BUCKET in self._oracle.machines)
 
-    def _has_later_end(self, here: Machine, end: Record) -> bool:
+    def _has_later_tombstone(self, here: Machine, ended: Record) -> bool:
         """Return whether a node also keeps a checkpoint of that series which the mirror ended afterwards."""
         unpinned = (record for record in here.held if (here.name, record.key) not in self._oracle.pins)
         known = (here.known.get(record.key, record) for record in unpinned)
-        series = [other for other in known if (other.origin, other.series) == (end.origin, end.series)]
+        series = [other for other in known if (other.origin, other.series) == (ended.origin, ended.series)]
         last = max(series, key=lambda other: other.attrs.position)
-        after = end.attrs.published_at + 1000 * self._ledger.slack
+        after = ended.attrs.published_at + 1000 * self._ledger.slack
         rotated = {record.key for record in self._ledger.rotated}
-        ends = (other for other in series if other.withdrawn and other.key in rotated)
-        return not here.unlisted(last) and any(other.attrs.published_at > after for other in ends)
+        tombstones = (other for other in series if other.withdrawn and other.key in rotated)
+        return not here.unlisted(last) and any(other.attrs.published_at > after for other in tombstones)
 
     def _has_newer(self, here: Machine, record: Record) -> bool:
         """Return whether a node holds a listed member of an expired version's series that is newer."""
@@ -302,8 +302,8 @@ class Outcome:
             self._ledger.games.get(root, frozenset()) for root in dict.fromkeys(one.root for one in held)
         ]
         return sum(
-            any(mine < other for other in games) or mine in games[place + 1 :]
-            for place, mine in enumerate(games[:-1])
+            any(mine < other for other in games) or mine in games[index + 1 :]
+            for index, mine in enumerate(games[:-1])
             if mine
         )
 
@@ -349,7 +349,7 @@ def _holds_before_amendment(here: Machine, record: Record | None) -> bool:
     )
 
 
-def _has_outlasted(record: Record, end: Record) -> bool:
+def _has_outlasted(record: Record, ended: Record) -> bool:
     """A lone node lists what is overdue, and may amend it. It still ends once a member confirms the time."""
-    has_same_end = not end.withdrawn and 0 < record.expires_at <= end.expires_at
-    return record.sequence > end.sequence and not has_same_end
+    has_same_expiry = not ended.withdrawn and 0 < record.expires_at <= ended.expires_at
+    return record.sequence > ended.sequence and not has_same_expiry

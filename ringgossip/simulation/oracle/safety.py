@@ -372,11 +372,11 @@ class Oracle:
             raise Violation("latest_counts", fault, detail)
 
     def winner(self, record: Record, stands: Callable[[Version], bool]) -> Version | None:
-        """Return a standing version that must count instead of this content, if there is one."""
+        """Return a version that `stands`, and must count instead of this content, if there is one."""
         named = self.ledger.named(record.key)
-        rivals = [one for one in named if one.root != record.root and one.beats and stands(one)]
+        others = [one for one in named if one.root != record.root and one.beats and stands(one)]
         same = [one for one in named if one.root == record.root]
-        beaten = [next((rival for rival in rivals if one in rival.beats), None) for one in same]
+        beaten = [next((other for other in others if one in other.beats), None) for one in same]
         return beaten[-1] if all(beaten) else None
 
     def hides(self, here: Machine, version: Version, record: Record) -> bool:
@@ -384,9 +384,8 @@ class Oracle:
         newest = here.known.get(version.key)
         if newest is None or version.key == record.key or newest.root != version.root:
             return False
-        is_own_tombstone = newest in self.ledger.since(version.records[0]) and not self.ledger.may_be_aged(
-            newest
-        )
+        is_later = newest in self.ledger.since(version.records[0])
+        is_own_tombstone = is_later and not self.ledger.may_be_aged(newest)
         return is_own_tombstone and here.unlisted(newest) == "expired"
 
     def is_available(self, version: Version) -> bool:

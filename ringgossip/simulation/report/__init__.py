@@ -71,15 +71,15 @@ def held(timeline: Timeline) -> str:
         return ""
     names = timeline.peers[:MAX_PEERS]
     steps = 96
-    place = {name: number for number, name in enumerate(names)}
+    row_of = {name: number for number, name in enumerate(names)}
     gained = [[0] * (steps + 1) for _ in names]
     asked = [0] * (steps + 1)
     for one in timeline.publications:
         step = min(steps, int(one.at / timeline.seconds * steps) + 1)
         asked[step] += 1
         for at, name in ((one.at, one.by), *one.copies):
-            if name in place:
-                gained[place[name]][min(steps, int(at / timeline.seconds * steps) + 1)] += 1
+            if name in row_of:
+                gained[row_of[name]][min(steps, int(at / timeline.seconds * steps) + 1)] += 1
     published = list(accumulate(asked[:steps]))
     rows = [
         [round(min(1.0, has / total), 2) if total else 0.0 for has, total in zip(accumulate(row), published)]
@@ -376,7 +376,7 @@ def published(timeline: Timeline) -> Iterator[tuple[str, ...]]:
     """Yield a row per version: when it was published, and its time to half and to all receivers."""
     for one in timeline.publications:
         took = [at - one.at for at, _ in one.copies]
-        half, last = (f"{took[place]:.2f} s" if took else "" for place in ((len(took) - 1) // 2, -1))
+        half, last = (f"{took[index]:.2f} s" if took else "" for index in ((len(took) - 1) // 2, -1))
         yield (
             f"{one.artifact} version {one.sequence}", f"{one.size / 1e6:.3g} MB", f"{one.at:.1f} s",
             str(len(took)), half, last,

@@ -45,12 +45,12 @@ def read_arrivals(path: Path, until: float, speed: float = 1.0) -> dict[str, tup
     columns = _columns(head)
     if columns is None or len(titles) < 3:
         raise head.wrong(0, "the first line must be like `name,start,end` or `time,name,state`")
-    places = titles.index(columns[0]), titles.index(columns[1])
-    others = [place for place in range(len(titles)) if place not in places]
-    filled = [place for place in others if any(row.cell(place) for row in rows)]
-    named = min(filled or others, key=lambda place: _id_rank(titles[place]))
+    pair = titles.index(columns[0]), titles.index(columns[1])
+    others = [column for column in range(len(titles)) if column not in pair]
+    filled = [column for column in others if any(row.cell(column) for row in rows)]
+    named = min(filled or others, key=lambda column: _id_rank(titles[column]))
     clock = _Clock()
-    found = _spans(rows, named, places, clock) if columns == _STAYS else _lives(rows, named, places, clock)
+    found = _spans(rows, named, pair, clock) if columns == _STAYS else _lives(rows, named, pair, clock)
     known = [time for each in found.values() for span in each for time in span if abs(time) != inf]
     first = min(known, default=0.0) if clock.dated else 0.0
     stays = {name: _stays(each, first, speed, until) for name, each in found.items()}
@@ -94,15 +94,15 @@ def _name(row: Row, column: int) -> str:
         raise row.wrong(column, str(error)) from None
 
 
-def _spans(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clock) -> Spans:
+def _spans(rows: Sequence[Row], named: int, pair: tuple[int, int], clock: _Clock) -> Spans:
     """Return each machine's intervals from rows with a start and an end."""
     stays = []
     for row in rows:
         name = _name(row, named)
-        start, end = (clock.read(row, place) for place in places)
+        start, end = (clock.read(row, column) for column in pair)
         span = -inf if start is None else start, inf if end is None else end
         if span[1] <= span[0]:
-            raise row.wrong(places[1], f"{name} ends before it starts")
+            raise row.wrong(pair[1], f"{name} ends before it starts")
         stays.append((name, span, row))
     found: Spans = {}
     lines: dict[str, int] = {}
@@ -115,19 +115,19 @@ def _spans(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clo
     return {name: found[name] for name, _, _ in stays}  # in the order of the file
 
 
-def _lives(rows: Sequence[Row], named: int, places: tuple[int, int], clock: _Clock) -> Spans:
+def _lives(rows: Sequence[Row], named: int, pair: tuple[int, int], clock: _Clock) -> Spans:
     """Return each machine's intervals from event rows, which may be in any order."""
     events: dict[str, list[tuple[float, bool]]] = {}
     for row in rows:
-        time = clock.read(row, places[0])
+        time = clock.read(row, pair[0])
         if time is None:
-            raise row.wrong(places[0], "a time is missing")
-        word = row.cell(places[1]).lower().rpartition(".")[2]
+            raise row.wrong(pair[0], "a time is missing")
+        word = row.cell(pair[1]).lower().rpartition(".")[2]
         if word in _COMES or word in _GOES:
             events.setdefault(_name(row, named), []).append((time, word in _COMES))
         elif word not in _NEITHER:
             known = ", ".join((*_COMES, *_GOES))
-            raise row.wrong(places[1], f"{row.cell(places[1])[:40]!r} is not a known state: use {known}")
+            raise row.wrong(pair[1], f"{row.cell(pair[1])[:40]!r} is not a known state: use {known}")
     found: Spans = {}
     for name, happened in events.items():
         happened.sort()

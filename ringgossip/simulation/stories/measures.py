@@ -13,7 +13,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted, Event, TransferStarted
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Emit, Persist, Published
 from ringgossip.simulation.checks.invariants import queries_of, running
-from ringgossip.simulation.checks.periodic import MemberChecks, may_hold, place_of
+from ringgossip.simulation.checks.periodic import MemberChecks, domain_of, may_hold
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import Publication
 from ringgossip.simulation.stories.workload import Requests
@@ -190,8 +190,8 @@ def _record_seconds(world: World, history: History) -> dict[str, float]:
         known += [seconds for peer, seconds in heard if peer in there]
     known.sort()
     shares = (("half", 0.5), ("99", 0.99), ("all", 1.0))
-    places = {f"record_seconds_{name}": rank(wanted, share) for name, share in shares if wanted}
-    return {name: known[place] for name, place in places.items() if place < len(known)}
+    indices = {f"record_seconds_{name}": rank(wanted, share) for name, share in shares if wanted}
+    return {name: known[index] for name, index in indices.items() if index < len(known)}
 
 
 def measure(
@@ -231,8 +231,8 @@ def measure(
     # Copies that never arrived count as infinitely slow, so the median may exist but not the 90th percentile.
     wanted = len(seconds) + _still_wanted(world, times) if seconds else 0
     for name, share in (("median", 0.5), ("90", 0.9), ("last", 1.0)):
-        if wanted and (place := rank(wanted, share)) < len(seconds):
-            found[f"copy_seconds_{name}"] = seconds[place]
+        if wanted and (index := rank(wanted, share)) < len(seconds):
+            found[f"copy_seconds_{name}"] = seconds[index]
     measured = (_ratio(world, world.publications[ticket], copies) for ticket, copies in times.items())
     if ratios := [ratio for ratio in measured if ratio is not None]:
         found["bound_ratio"] = max(ratios)
@@ -385,9 +385,9 @@ def _copies(
 
     A storage group counts as one copy.
     """
-    here = place_of(world, origin)
-    may = {place_of(world, node) for node in there if may_hold(world.specs[node.index], record)} - {here}
-    have = {place_of(world, node) for node in holders} - {here}
+    here = domain_of(world, origin)
+    may = {domain_of(world, node) for node in there if may_hold(world.specs[node.index], record)} - {here}
+    have = {domain_of(world, node) for node in holders} - {here}
     return min(world.specs[origin.index].rules.copies_of(record.kind), len(may | have)), len(have)
 
 

@@ -23,7 +23,7 @@ from ringgossip.simulation.checks.invariants import (
     Quiet,
     copy_problems,
     data_problems,
-    place_problems,
+    placement_problems,
     view_problems,
 )
 from ringgossip.simulation.checks.lifecycle import LifecycleChecks, health_problems
@@ -229,9 +229,9 @@ class Runner:
         except Exception as error:
             # An exception in the protocol code is a bug. Record it, so that a sweep can report the seed and
             # continue.
-            name, place, said = type(error).__name__, _raised_at(error), " ".join(str(error).split())
-            crash = f"{name}: {said} (in {place}){self._during(self.world.now)}"
-            crash_at = f"{name} in {place}"
+            name, location, said = type(error).__name__, _raised_at(error), " ".join(str(error).split())
+            crash = f"{name}: {said} (in {location}){self._during(self.world.now)}"
+            crash_at = f"{name} in {location}"
         history = self._recorder.finish()
         measures = measure(self.world, history, self.members, self._requests, self._took)
         if (witness := self.users.witness) is not None and witness.histories and not (broken or crash):
@@ -303,7 +303,7 @@ class Runner:
             self._growth.check()
         if (witness := self.users.witness) is not None:
             witness.updated_oracle()
-            witness.outcome.note_ends()
+            witness.outcome.note_ended()
             witness.outcome.keepers.check()
         self.world.checks.user_files_untouched()
         for name, problems in self._story.hooks.always.items():
@@ -423,6 +423,6 @@ _PROBLEMS: dict[str, Problems] = {
     "L1": data_problems,
     "L2": view_problems,
     "L3": copy_problems,
-    "placed": place_problems,
+    "placed": placement_problems,
     "target": target_problems,
 }

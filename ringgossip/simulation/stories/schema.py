@@ -235,8 +235,8 @@ def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
         ready = [host for host in rules.hosts.values() if host.state == "ready"]
         if not any(host.reachable for host in ready):
             why = "that is ready can be dialled" if ready else "is ready"
-            place = document.position_of(("hosts",))
-            where = f"{path}:{place.line}:{place.column}"
+            position = document.position_of(("hosts",))
+            where = f"{path}:{position.line}:{position.column}"
             raise ConfigError(f"{where}: hosts: none {why}: there is nothing to simulate")
         document = read_text(ordinary_day(path, rules), str(path))
     for key, value in (changes or {}).items():
@@ -295,8 +295,8 @@ def suppose(story: Story, text: str) -> Story:
             inner.setdefault("at", round(story.safety / 3))
     moved = Document(
         {block: [given.value]},
-        {(block, 0, *path): place for path, place in given.keys.items()},
-        {(block, 0, *path): place for path, place in given.values.items()},
+        {(block, 0, *path): position for path, position in given.keys.items()},
+        {(block, 0, *path): position for path, position in given.values.items()},
         given.problems,
     )
     asked = _Reader(Path(SUPPOSED), moved).more(story)
@@ -529,9 +529,9 @@ class _Reader:
     def _faults(self) -> tuple[Planned, ...]:
         found = []
         for path, word, inner in self._entries("faults"):
-            places = {key: self._where(self._document.keys.get((*path, key))) for key in inner}
+            locations = {key: self._where(self._document.keys.get((*path, key))) for key in inner}
             found.append(
-                Planned(word, inner, self._where(self._document.keys.get(path)), FAULTS[word], places)
+                Planned(word, inner, self._where(self._document.keys.get(path)), FAULTS[word], locations)
             )
         return tuple(found)
 
@@ -610,12 +610,12 @@ class _Reader:
     # --- reporting --------------------------------------------------------------------------------
 
     def _problem(self, path: KeyPath, text: str, *, at_key: bool = False) -> None:
-        place = self._document.keys.get(path) if at_key else None
-        self._problems.append(Problem(place or self._document.position_of(path), dotted(path), text))
+        position = self._document.keys.get(path) if at_key else None
+        self._problems.append(Problem(position or self._document.position_of(path), dotted(path), text))
 
-    def _where(self, place: FilePosition | None) -> str:
-        place = place or FilePosition(1, 1)
-        return f"{self._path}:{place.line}:{place.column}"
+    def _where(self, position: FilePosition | None) -> str:
+        position = position or FilePosition(1, 1)
+        return f"{self._path}:{position.line}:{position.column}"
 
     def _raise(self) -> None:
         if self._problems:

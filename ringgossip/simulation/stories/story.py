@@ -850,8 +850,8 @@ class Story:
         if not isinstance(latency, Regions):
             return self.weather
         # Each run gets a fresh cache of base delays, so that runs do not affect each other.
-        places = [spec.region or spec.provider for spec in self.specs]
-        return replace(self.weather, latency=replace(latency, region=places, _base={}))
+        regions = [spec.region or spec.provider for spec in self.specs]
+        return replace(self.weather, latency=replace(latency, region=regions, _base={}))
 
     def plan(self) -> list[Fault]:
         """Return the faults that the story lists explicitly."""
@@ -866,7 +866,7 @@ class Story:
             found = [i for i in members if all(getattr(specs[i], key) == who[key] for key in keys)]
             # `share` picks evenly spaced peers, not the first ones.
             count = round(who.get("share", 1.0) * len(found))
-            return [found[place * len(found) // count] for place in range(count)]
+            return [found[index * len(found) // count] for index in range(count)]
         if who == "all":
             return members
         names = [spec.name for spec in specs]

@@ -83,8 +83,8 @@ class Reader:
         self._document = document
 
     def refuse(self, at: KeyPath, text: str) -> ConfigError:
-        place = self._document.keys.get(at, self._document.position_of(at))
-        problem = Problem(place, dotted(at), text)
+        position = self._document.keys.get(at, self._document.position_of(at))
+        problem = Problem(position, dotted(at), text)
         return ConfigError(problem.line(str(self._path)))
 
     def table(self, value: Any, at: KeyPath, keys: Sequence[str] | None = None) -> dict[str, Any]:

@@ -253,7 +253,7 @@ class Swarm:
 def _rates(setup: Mapping[str, Any], key: str, count: int) -> list[Any]:
     value = setup.get(key, 1.0)
     values = list(value) if isinstance(value, list) else [value]
-    return [values[place % len(values)] for place in range(count)]
+    return [values[index % len(values)] for index in range(count)]
 
 
 def _bound(setup: Mapping[str, Any], ups: Sequence[float], downs: Sequence[float | None]) -> float:

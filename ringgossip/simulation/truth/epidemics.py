@@ -128,12 +128,12 @@ class Sites:
         """Let one random active site contact another, which learns the update immediately."""
         callers = self._callers
         while True:
-            place = int(self._rng.random() * len(callers))
-            site = callers[place]
+            index = int(self._rng.random() * len(callers))
+            site = callers[index]
             machine = self._active.get(site)
             if machine is not None:
                 break
-            callers[place] = callers[-1]
+            callers[index] = callers[-1]
             callers.pop()
         self.cycle += 1
         for effect in machine.wake(self.cycle * _CYCLE):

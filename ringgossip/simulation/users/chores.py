@@ -115,8 +115,8 @@ class Chores:
             self._user.publish_found(found)
         for mirror in folder.committed:
             mirror.work()
-        for record, end in folder.ends:
-            self._user.expire(record, end)
+        for record, attrs in folder.ends:
+            self._user.expire(record, attrs)
         for record in folder.releases:
             self._user.release(record)
         for key in folder.old_names():

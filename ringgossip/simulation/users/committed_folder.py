@@ -70,8 +70,8 @@ class CommittedFolder:
     def work(self) -> None:
         """End names, and sign the commits that are due."""
         self._commits.recount(self._clock())
-        for record, end in self._commits.poll_tombstones():
-            self._user.expire(record, end)
+        for record, attrs in self._commits.poll_tombstones():
+            self._user.expire(record, attrs)
         if self._core.query.knows_own_records(self._clock()):
             for commit in self._commits.take_due(self._clock()):
                 self._sign(commit)

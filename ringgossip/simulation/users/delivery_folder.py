@@ -25,7 +25,7 @@ class _Turn(NamedTuple):
     slot: Slot
     rule: DeliverRule
     before: DeliveredPath | None
-    place: PutVersion | None
+    put: PutVersion | None
 
 
 class DeliveryFolder:
@@ -81,15 +81,15 @@ class DeliveryFolder:
     def _deliver_batch(self, core: PeerCore, planner: Planner, first: Slot, now: float) -> None:
         """Handle a slot, and the others of its swap. All are planned before any of them changes."""
         turns = [self._begin(planner, first, now)]
-        swap = turns[0].place.swap.slots if turns[0].place else ()
+        swap = turns[0].put.swap.slots if turns[0].put else ()
         turns += [self._begin(planner, slot, now) for slot in swap if slot != first]
         turns.sort(key=lambda turn: (*swap, turn.slot).index(turn.slot))
         changed = []
-        for slot, rule, _, place in turns:
-            if place is not None:
-                changed += [slot] if self.files.get(slot) != place.record else []
-                self._place(planner.entries, slot, rule, place)
-                planner.placed(slot, place.record)
+        for slot, rule, _, put in turns:
+            if put is not None:
+                changed += [slot] if self.files.get(slot) != put.record else []
+                self._apply_put(planner.entries, slot, rule, put)
+                planner.placed(slot, put.record)
         for slot in changed:
             self._witness.swapped_in(self._node, self.files[slot])
         for slot, rule, before, _ in turns:
@@ -112,11 +112,11 @@ class DeliveryFolder:
             return _Turn(slot, rule, before, decision)
         return _Turn(slot, rule, before, None)
 
-    def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: PutVersion) -> None:
-        record, present = place.record, self.files.get(slot)
+    def _apply_put(self, entries: Entries, slot: Slot, rule: DeliverRule, put: PutVersion) -> None:
+        record, present = put.record, self.files.get(slot)
         before = entries.get(slot.path, DeliveredPath(record.key))
-        placed = Content(record.root.hex(), target="/replica" if place.link else "")
-        if record != present or place.link != before.is_link:
+        placed = Content(record.root.hex(), target="/replica" if put.link else "")
+        if record != present or put.link != before.is_link:
             entries.put(slot.path, before.after_delivery(record, placed, Signature(record.size, 0, 0, 0)))
         if record == present:
             return

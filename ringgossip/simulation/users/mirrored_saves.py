@@ -61,14 +61,14 @@ class MirroredSaves:
         settling, is_save = self._settling, len(batch.names) > 1 or bool(batch.earlier)
         if any(self._user.is_publishing((self._kind, name)) for name in batch.names):
             return []  # A command has its turn. The next scan finds the batch due again.
-        cut = [name for name in batch.names if self._file(name).failed_check]
+        truncated = [name for name in batch.names if self._file(name).failed_check]
         for name in batch.names:
             seen = settling.seen[name]
-            seen.tried_at, seen.failed_check = now, name in cut
+            seen.tried_at, seen.failed_check = now, name in truncated
             if seen.failed_check:
                 settling.refuse(name, seen.signature, "it is truncated")
                 seen.done, seen.done_at = seen.signature, now
-        if cut:
+        if truncated:
             return []
         stated = self._statements(batch) if is_save else {}
         left_at = now if is_save else batch.left_at

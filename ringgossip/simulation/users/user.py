@@ -270,12 +270,12 @@ class User:
                 self._witness.asks(self._node, ticket, Asked(Cause.RENAMED if renamed else Cause.USER))
             self._node.give(VERB, ticket, _with(core.withdraw, renamed=renamed), ticket, key)
 
-    def expire(self, record: Record, end: VersionAttributes) -> None:
+    def expire(self, record: Record, attrs: VersionAttributes) -> None:
         """End a name that a mirror has given up."""
         if (core := self.core) is not None:
             if self._witness is not None:
                 self._witness.updated_oracle().rotates(record)
-            self._node.give(VERB, 0, core.expire, record, end)
+            self._node.give(VERB, 0, core.expire, record, attrs)
 
     def release(self, record: Record) -> None:
         """Give up this node's copy of a file that was deleted from a mirror."""
