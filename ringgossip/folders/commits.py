@@ -1,14 +1,13 @@
 """Decide what a commit contains, when it is published, and when its deletions take effect.
 
-A trainer has a *mirror* (a shared folder whose deletions are replicated too) with `commits: true`. It saves
-`step-200.pt`, deletes `step-100.pt`, and calls `commit`, so nothing here guesses when a save is complete.
+A trainer has a mirror with `commits: true`. It saves `step-200.pt`, deletes `step-100.pt`, and calls
+`commit`, so nothing here guesses when a save is complete.
 
-1. The *driver* (`node/commits/`, which does all I/O) scans the commit's *scope*: the folder, or a subfolder.
-   It makes private copies of the changed files, and stores `to_json` before it answers the trainer.
-2. The commit is *signed*: each file gets a *record*, the published description of one version. The records
-   form one *save*, which readers get together (`content/saves.py`). `TRANSITIONS` has the states up to here.
-3. `step-100.pt` stays *listed* in the cluster's catalog until another machine has `step-200.pt`. Only then
-   does the name *end*, and readers remove the file.
+1. The driver (`node/commits/`, which does all I/O) scans the commit's scope. It makes private copies of the
+   changed files, and stores `to_json` before it answers the trainer.
+2. The commit is signed: its files get their records, as one save, which readers get together
+   (`content/saves.py`). `TRANSITIONS` has the states up to here.
+3. `step-100.pt` stays listed until another machine has `step-200.pt`. Then it ends, and readers remove it.
 
 The last signed commit of each scope is remembered as `Sent`:
 
@@ -477,17 +476,17 @@ class Commits:
     def poll_tombstones(self) -> list[tuple[Record, VersionAttributes]]:
         """Return the records of the deleted names to withdraw now, each with the attributes to sign.
 
-        A name is returned again until its end is signed. This also forgets the deletions that are done or no
-        longer apply, and the finished scopes. The latest of those stays, because `status` reports it.
+        A name is returned again until its tombstone is signed. This also forgets deletions that are done or
+        no longer apply, and the finished scopes. The latest of those stays, because `status` reports it.
         """
-        ends = [end for scope, sent in self.sent.items() for end in self._poll_scope(scope, sent)]
+        due = [tombstone for scope, sent in self.sent.items() for tombstone in self._poll_scope(scope, sent)]
         finished = [scope for scope, sent in self.sent.items() if not (sent.unsent or sent.deleted)]
         for scope in finished[:-1]:
             del self.sent[scope]
-        return ends
+        return due
 
     def _poll_scope(self, scope: str, sent: Sent) -> Iterator[tuple[Record, VersionAttributes]]:
-        """Yield the ends that are due in one scope, and forget deletions that are done or no longer apply.
+        """Yield one scope's due tombstones, and forget the deletions that are done or no longer apply.
 
         A deleted name ends once the scope's last commit has arrived, or at once if it never reached another
         machine. Nothing ends while a commit is being signed there, or if no file would remain.
@@ -495,8 +494,8 @@ class Commits:
         names = [name for name in sent.deleted if not sent.unsent or self._has_reached_nobody(name)]
         if not names or any(commit.is_being_signed for commit in self.waiting_in(scope)):
             return
-        # An end names *successors*: the files that a reader must have before it removes the deleted one. They
-        # are the commit's files or, if the commit only deletes, the files that remain in the scope.
+        # A reader must have the successors before it removes the deleted file. They are the commit's files
+        # or, if the commit only deletes, the files that remain in the scope.
         staying = list(filter(None, map(self.listed, sent.names))) or self.records_in(scope)
         # A record has room to name only a few, so take the latest and largest.
         successors = nlargest(MAX_NAMED, staying, key=lambda record: (record.attrs.published_at, record.size))
@@ -536,7 +535,7 @@ class Commits:
         return later_steps >= 2
 
     def joint_step(self, record: Record) -> Step | None:
-        """Return the *step* (a checkpoint folder, such as `step-5/`) of a file, if several machines save it.
+        """Return the step of a file, if several machines save it.
 
         A step that lacks files of the step before is returned too, since another machine may have yet to
         commit its part. For any other file, the result is None.

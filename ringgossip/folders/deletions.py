@@ -1,8 +1,7 @@
 """Decide whether, and how, a file that a program has deleted goes from the other nodes too.
 
-A trainer saves `step-200.pt` and deletes `step-100.pt` in a *mirror*: a shared folder whose deletions are
-replicated. The cluster still lists `step-100.pt` until this node *ends* that name, by signing a record that
-makes it expire on all nodes. These rules apply whether a scan or the program's `commit` showed the deletion.
+A trainer saves `step-200.pt` and deletes `step-100.pt` in a mirror. The cluster lists `step-100.pt` until
+this node signs a tombstone for it. These rules apply whether a scan or a `commit` showed the deletion.
 """
 
 from collections.abc import Sequence
@@ -24,14 +23,13 @@ class Replaced(Enum):
 
 
 def tombstone_attrs(record: Record, how: Replaced, successors: Sequence[Record]) -> VersionAttributes:
-    """Return the `VersionAttributes` (retention fields) for the record that ends a deleted file's name.
+    """Return the attributes of the tombstone for a deleted file's name.
 
     `record` is the file's last version. `successors` replace it; `BY_OTHER_NAMES` needs at least one.
 
-    `how` chooses the file's *series*: the group of checkpoints that replace each other. To allow an undo,
-    nodes keep the last deleted checkpoint of each series (`replicas/history/undo_copies.py`), so deleting
-    `step-200.pt` releases their copies of `step-100.pt`. A file that nothing replaces is alone in its series,
-    so that no later deletion releases it.
+    `how` chooses the file's series. To allow an undo, nodes keep the last deleted checkpoint of each series
+    (`replicas/history/undo_copies.py`), so deleting `step-200.pt` releases their copies of `step-100.pt`. A
+    file that nothing replaces is alone in its series, so that no later deletion releases it.
     """
     match how:
         case Replaced.BY_NOTHING:
@@ -47,17 +45,15 @@ def tombstone_attrs(record: Record, how: Replaced, successors: Sequence[Record])
             old, new = (dirname(file.name.removesuffix("/")) for file in (record, successors[0]))
             folder = old if old == new else ""
             series = mirror_series(record.kind, join(folder, "\0"))
-    packed_successors = pack_successors(record.name, map(SavedFile.of, successors))
-    return VersionAttributes(
-        expired=True, series=series, parts=record.attrs.parts, partners=packed_successors
-    )
+    partners = pack_successors(record.name, map(SavedFile.of, successors))
+    return VersionAttributes(expired=True, series=series, parts=record.attrs.parts, partners=partners)
 
 
 def is_protected(query: Queries, record: Record) -> bool:
     """Return whether a name stays listed when its file is deleted.
 
     It stays if its author or this node has pinned it. It also stays if this version, or an earlier one
-    (`is_exempt`), was *offloaded*: deleted on purpose from its author's disk, for other nodes to keep.
+    (`is_exempt`), was offloaded.
     """
     attrs = record.attrs
     return attrs.pinned or attrs.offloaded or attrs.is_exempt or query.is_pinned(record.key)
@@ -68,6 +64,6 @@ def is_abandoned(query: Queries, record: Record, now: float) -> bool:
 
     For example, the trainer that saved `step-100.pt` has died, and so cannot end that name itself.
     """
-    authors = (rival.origin for rival in query.named(record.kind, record.name) if not query.unlisted(rival))
+    authors = (other.origin for other in query.named(record.kind, record.name) if not query.unlisted(other))
     is_in_use = any(query.is_living(author, now) for author in authors)
     return not is_in_use and query.may_publish(record.kind, record.name)

@@ -1,12 +1,11 @@
 """Work out what the records of one save state about each other, so that readers get its files together.
 
-A trainer writes `model.pt` and `optimizer.pt` together, as one *save*. Each is published with a *record* of
-its own: the signed description of one version, whose *root* is the hash of the content. A reader must not get
-the new model beside the old optimizer state. So each record names other files of its save as its *partners*,
-and the reader waits for those (`content/saves.py`).
+A trainer saves `model.pt` and `optimizer.pt` together, but each gets a record of its own. A reader must not
+get the new model beside the old optimizer state. So each record names its partners, and the reader waits for
+those (`content/saves.py`).
 
 The index of a sharded model, such as `model.safetensors.index.json`, usually has the same bytes in every
-save. So its record also gets a *label*, which identifies the contents of its shards (`content/shards.py`).
+save. So its record also gets a label that identifies the contents of its shards (`content/shards.py`).
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -113,9 +112,9 @@ class SaveStatements:
         It may be if the latest version of its name is another author's, or has a later mtime.
         """
         known = self._core.query.latest(self._kind, name)
-        return known is not None and (
-            known.origin != self._core.name or known.attrs.modified_ns > modified_ns
-        )
+        if known is None:
+            return False
+        return known.origin != self._core.name or known.attrs.modified_ns > modified_ns
 
     def _gets_a_version(self, file: SavedFile, is_overwritten: bool) -> bool:
         """Return whether publishing this file will create a new version.

@@ -1,7 +1,7 @@
 """Decide what each path of a delivery folder should hold, and which paths to check next.
 
-`deliver:` puts the cluster's files into a folder where programs read them. Each path there is a *slot*, and
-its *entry* notes what was put there: a copy of a *replica* (this node's stored file), or a symlink to it.
+`deliver:` puts the cluster's files into a folder where programs read them. Each slot there has an entry
+(`DeliveredPath`) that notes what was put into it: a copy of a replica, or a symlink to one.
 
 Say that version 8 of `model.pt` arrives, which marks its slot as dirty. A driver takes the slot with `begin`,
 calls `decide`, carries that out, and calls `checked`. `node/delivery/` does so with real files, and the
@@ -14,9 +14,8 @@ Normally the slot gets the latest version of any author that can still be fetche
     pointers.py   `latest.txt` waits for the model that it names, which then stays
     renames.py    the old path of a renamed file stays until the new one is delivered
 
-In two cases a file that a program removes is not delivered again. An *inbox* is a rule with `once`, whose
-program takes the files away. A *mirror* is a folder whose files and deletions this node also publishes; there
-the entry of a deleted file has `is_away` set.
+In two cases a file that a program removes is not delivered again. In an *inbox*, a rule with `once`, the
+program takes the files away. In a folder that this node also mirrors, the file's entry gets `is_away`.
 """
 
 import json
@@ -102,7 +101,7 @@ class Planner:
         self._saves = SaveDeliveries(self)
         self._sidecars = SidecarDeliveries(self)
         self._renames: Renames = Renames(self, lambda: (other._renames for other in all_()))
-        # Slot with several authors -> (its rivals, the latest fetchable version), as of its last check.
+        # Slot with several authors -> (their versions, the latest fetchable one), as of its last check.
         self._contested: dict[Slot, tuple[list[Record], Record | None]] = {}
         self._living: dict[str, bool] = {}  # whether each of those authors was alive at the last check
 
@@ -270,19 +269,19 @@ class Planner:
     def check_authors(self, now: float) -> None:
         """Schedule the checks that time or membership has made necessary.
 
-        A slot with rivals is checked if one of their authors has come or gone, or if the latest fetchable
+        A slot with several authors is checked if one of them has come or gone, or if the latest fetchable
         version has changed. The slots that wait for the rest of a save are reconsidered too.
         """
-        authors = {rival.origin for rivals, _ in self._contested.values() for rival in rivals}
+        authors = {version.origin for versions, _ in self._contested.values() for version in versions}
         living = {author: self.query.is_living(author, now) for author in authors}
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
         self._saves.check_all(now)
         self.may_have_older |= dict.fromkeys(self._saves.take_searches(now))
-        for slot, (rivals, winner) in self._contested.items():
+        for slot, (versions, winner) in self._contested.items():
             if (
-                any(rival.origin in changed for rival in rivals)
-                or self.query.winning_version(rivals) != winner
+                any(version.origin in changed for version in versions)
+                or self.query.winning_version(versions) != winner
             ):
                 self.mark(slot)
 
@@ -371,7 +370,7 @@ class Planner:
         if rule.dedupes_games:
             return False  # The user's own files may have changed.
         if self.query.claimed_versions(entry.key)[1:] or self._has_several_authors(slot):
-            return False  # A predecessor may need a second path, and rivals a warning.
+            return False  # A predecessor may need a second path, and several authors a warning.
         decision = self.decide(slot, rule, now, mirrored)
         if not isinstance(decision, PutVersion) or not decision.link or decision.swap.slots:
             return False
@@ -474,11 +473,11 @@ class Planner:
         if after is not None and (before is None or after.contents != before.contents):
             self._saves.placed(slot, after.key, now)
         self._sidecars.mark_checksums(slot, before)
-        if len(rivals := self.query.versions_by_author(slot)) < 2:
+        if len(versions := self.query.versions_by_author(slot)) < 2:
             return
-        self._contested[slot] = rivals, self.query.winning_version(rivals)
+        self._contested[slot] = versions, self.query.winning_version(versions)
         present = self.users.get(slot.path) or self.entry(slot)
-        lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
+        lacking = {version.origin for version in versions if not self.has(slot, version.root.hex())}
         rule = self.rule_for(slot)
         # With `dedupe`, the user has said that several nodes export this name, and the latest is to count.
         if present is None or (rule is not None and rule.dedupe and not KINDS[slot.kind].live):

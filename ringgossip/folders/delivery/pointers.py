@@ -1,8 +1,8 @@
 """Keep a delivered pointer and its target consistent, so that a reader can open what the pointer names.
 
-A pointer is a file such as `latest.txt` that is shared with `after:`. Its record has the name and the hash of
-its target, such as `model.pt`. The pointer waits until that content is delivered. The target then stays until
-the pointer names another. The two may be in different delivery folders.
+A trainer shares `latest.txt` with `after:`, so its record has the name and the hash of `model.pt`. The
+pointer waits until that content is delivered. The target then stays until the pointer names another. The two
+may be in different delivery folders.
 """
 
 from collections.abc import Callable, Iterable
@@ -46,7 +46,7 @@ class PointerDeliveries:
         only_first_version = [1]  # one author, at sequence 1
         return (
             slot in self._awaiting
-            and [rival.sequence for rival in self._query.versions_by_author(slot)] != only_first_version
+            and [version.sequence for version in self._query.versions_by_author(slot)] != only_first_version
         )
 
     def choose(

@@ -1,7 +1,7 @@
 """Keep the old path of a renamed file until the file is delivered under its new name.
 
-A player renames `current.db` to `done-1.db`. The end of the old name may arrive long before the new file. If
-the old path were removed at once, a trainer would find those games under neither name.
+A player renames `current.db` to `done-1.db`. The tombstone of the old name may arrive long before the new
+file. If the old path were removed at once, a trainer would find those games under neither name.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -80,8 +80,8 @@ class Renames:
         """Yield the deliveries in this folder that may be `old` under its new name."""
         entries = self._folder.entries
         yield from (other for other in entries.with_root(root) if self._query.is_current_name(other.key))
-        # A file of *games* (training data in SQLite or JSON Lines) may have grown since the rename, and then
-        # has another root. Its author has verified that the new name has all games of the old one.
+        # A file of games may have grown since the rename, and then has another root. Its author has verified
+        # that the new name has all games of the old one.
         if KINDS[old.key.kind].has_games:
             yield from (other for other in list(entries.values()) if self._may_continue(old, other))
 

@@ -49,7 +49,7 @@ def _has_games_to_deliver(record: Record) -> bool:
 def left_by_replaced(query: Queries, key: ArtifactKey, elsewhere: Iterable[Record] = ()) -> list[Record]:
     """Return the held versions of a name after which another data folder began it again, the latest first.
 
-    A file that its user begins again on the same data folder is not among them, nor one that has ended.
+    A file that its user recreates on the same data folder is not among them, nor one that has ended.
     The versions `elsewhere` are treated as held.
     """
     newest = query.record(key)

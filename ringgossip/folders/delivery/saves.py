@@ -1,22 +1,20 @@
 """Deliver the files of a save together: rule 4 of `mirror-rules.md`.
 
-A trainer writes `model.pt` and `optimizer.pt` together, as one *save*, but they arrive one by one. A program
-would load the new model beside the old optimizer state without any error. So each version names other files
-of its save as its *partners* (`content/saves.py`), and its *slot*, its path in the delivery folder, waits for
-them. The folder gets the newest save that this node has in full, in one batch and in the order of writing.
-Nothing waits for a file that the folder does not deliver or want.
+A trainer saves `model.pt` and `optimizer.pt` together, but they arrive one by one. A program would load the
+new model beside the old optimizer state without any error. So a slot waits for the partners of its version
+(`content/saves.py`). The folder gets the newest save that this node has in full, in one batch and in the
+order of writing. Nothing waits for a file that the folder does not deliver or want.
 
 If the trainer dies when it has sent only `model.pt`, the save is *torn*: no download can complete it. The
 last whole save is then fetched from the previous versions that other nodes keep (`take_searches`). If the
 torn save was that trainer's first, the folder gets the save of the trainer before it.
 
 A save that its program has declared with `commit` is delivered whole or not at all. Any other save is a guess
-by the author's node, and a wrong guess must not block a folder for ever. So a file of such a save may *go
-ahead*: it is delivered without its partners, and with a warning (`_gives_up`, `_is_far_behind`).
+by the author's node, and a wrong guess must not block a folder for ever. So a file of such a save may go
+ahead of its partners, with a warning (`_gives_up`, `_is_far_behind`).
 
-Several machines may save into one checkpoint folder, a *step*, such as `step-5/`. All their files go in the
-same batch, and until they are here, an *obstacle* says why the step waits (`steps.py`). No timer ends that
-wait. But if `step-6/` lacks the same files, the job has become smaller, and `step-5/` is delivered.
+The files of a joint step, such as `step-5/`, wait for each other and go in one batch (`steps.py`). No timer
+ends that wait. But if `step-6/` lacks the same files, the job has shrunk, and `step-5/` is delivered.
 """
 
 from collections.abc import Iterator

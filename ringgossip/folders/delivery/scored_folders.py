@@ -4,7 +4,7 @@ A trainer saves `best-0.9/model.pt`, and a reader's `deliver:` rule has `match: 
 was sent on its own, and the rule matched it. Now `best-0.9/` is sent as one artifact, whose name does not
 match, but the rule must still deliver it.
 
-Only the download shows which files a folder has. Until then the folder is *undecided*: no rule applies to it
+Only the download shows which files a folder has. Until then the folder is undecided: no rule applies to it
 yet, but the files that were saved together with it wait for it.
 """
 

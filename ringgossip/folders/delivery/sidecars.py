@@ -1,7 +1,7 @@
-"""Deliver a model together with its sidecars: small files such as `model.pt.sha256`.
+"""Deliver a model together with its sidecars, such as `model.pt.sha256`.
 
-The sidecars of one version travel as one artifact, their *bundle*, which may arrive before or after the
-model. A new version waits briefly for it, so that a reader finds the checksum that fits.
+Their bundle may arrive before or after the model. A new version waits briefly for it, so that a reader finds
+the checksum that fits.
 """
 
 from typing import NamedTuple

@@ -1,7 +1,7 @@
 """Delay the files of one machine's checkpoint until those of the job's other machines are here too.
 
-Machine A saves `step-5/rank0.pt`, and machine B saves `step-5/rank1.pt`. Such a checkpoint folder is a
-*step*. A program cannot load half of it, so `rank0.pt` is not delivered before `rank1.pt` has arrived.
+Machine A saves `step-5/rank0.pt`, and machine B saves `step-5/rank1.pt`. A program cannot load half of a
+step, so `rank0.pt` is not delivered before `rank1.pt` has arrived.
 `content/steps.py` finds the steps in the catalog; this module compares them with the files on this node.
 """
 

@@ -1,8 +1,7 @@
 """Find the versions of one author's files that fit together, for one delivery folder.
 
-A trainer overwrites `model.pt` and `optimizer.pt` together, as one *save*. The record of each version names
-other files of its save as its *partners*. Suppose that version 8 of the model has arrived, but only version 7
-of the optimizer. The folder should then get version 7 of both.
+A trainer overwrites `model.pt` and `optimizer.pt` in each save. Suppose that version 8 of the model has
+arrived, but only version 7 of the optimizer. The folder should then get version 7 of both.
 
 `WholeSaves.choose(name)` gives that answer: the newest version whose partners are available too, or None.
 `FolderVersions` has three `WholeSaves`, which differ in the versions that they take as available:
@@ -11,9 +10,8 @@ of the optimizer. The folder should then get version 7 of both.
 - `newest`: will the newest save be whole once the downloads have finished?
 - `obtainable`: is there any whole save to fetch, even an older one?
 
-A *slot* is one path of the delivery folder, for which versions and authors compete. Partners always have
-one author. But if a second trainer has since published `model.pt`, its version has that slot, and the first
-trainer's files no longer wait for the name.
+Versions and authors compete for each slot, but partners always have one author. If a second trainer has since
+published `model.pt`, its version has that slot, and the first trainer's files no longer wait for the name.
 """
 
 from collections.abc import Callable
@@ -66,8 +64,7 @@ class FolderVersions:
     def obstacle(self, newest: Record) -> Obstacle | None:
         """Return why a version, or one of its partners, waits for other machines' files; None if none does.
 
-        Several machines may save into one checkpoint folder, a *step*, such as `step-5/`. While one machine's
-        files are missing, `step-5/rank0.pt` waits, and so does the `latest` that was saved with it.
+        While a part of `step-5/` is missing, `step-5/rank0.pt` waits, and so does the `latest` saved with it.
         """
         partners = (self._query.record(self._template._replace(name=name)) for name in self.partners(newest))
         listed = (file for file in filter(None, partners) if not self._query.unlisted(file))
@@ -87,8 +84,7 @@ class FolderVersions:
     def partners(self, record: Record) -> Partners:
         """Return the files that a version waits for, as name -> the start of the content's hash.
 
-        When a program deletes `step-5.pt`, its node signs a *withdrawal*: a record without a file. The
-        partners of a withdrawal are the files that replace the deleted one, such as `step-6.pt`.
+        The partners of the tombstone of `step-5.pt` are the files that replace it, such as `step-6.pt`.
         """
         if not record.withdrawn and (step := self._query.steps.of(record)) is not None:
             # `step-5/rank0.pt` may have been sent together with `step-6/rank0.pt`, and so name it. Ignore

@@ -1,13 +1,12 @@
 """Track the names that the cluster still lists although a mirrored folder lacks their files.
 
-A published name such as `step-5.pt` is *listed* in the cluster's catalog until it *ends*, by a withdrawal or
-by expiry. If the folder has no such file, the reason matters:
+The catalog lists `step-5.pt`, but the folder has no such file. The reason matters:
 
-- It was *deleted*: we have seen it in this folder. Its name may end once `step-6.pt` has replaced it.
-- It was *left behind*: we published it from another folder, or its author is a *lost trainer*, a node that is
-  gone. Nothing shows that it is unwanted, so it stays until the user runs `expire`.
+- It was deleted: we have seen it in this folder. Its name may end once `step-6.pt` has replaced it.
+- It was *left behind*: we published it from another folder, or its author is a trainer that is gone. Nothing
+  shows that it is unwanted, so it stays until the user runs `expire`.
 
-A name that the user has pinned, or offloaded to other nodes, is *protected*: it always stays.
+A name that the user has pinned or offloaded is protected, and always stays.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -2,9 +2,7 @@
 
 A trainer saves `checkpoint-2/` and then `checkpoint-4/`. An evaluator then writes its results into
 `checkpoint-2/`. That folder now has the newest version, but must not replace `checkpoint-4/`. So a name keeps
-the time of the *save* that first added it: the set of files that the program wrote together.
-
-After a restart, the published records give these times.
+the time of the save that first added it. After a restart, the published records give these times.
 """
 
 from collections.abc import Collection
@@ -71,5 +69,5 @@ class Additions:
 
 
 def _pattern_in_folder(name: str) -> tuple[str, str]:
-    """Return a name's parent folder ("" at the top), and its pattern: the path with its numbers masked."""
+    """Return a name's parent folder ("" at the top), and its pattern."""
     return "".join(folders_above(name)[-1:]), pattern_of(name)

@@ -1,13 +1,7 @@
 """Find the files of a mirror that have changed since the last scan, and classify them.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. Logs,
-databases and *deliveries* (other nodes' files that `deliver:` has put here) change too, but belong to no
-save. Otherwise a growing `train.log` would make a save seem to go on for ever. A file's `ChangeHistory`
-counts its appends and rewrites, by which a log is recognised.
-
-A *pattern* is a path with its numbers and ids masked, such as `step-#/rank#.pt`. `settling.seen` has each
-file's `signature` (size, times and inode), and as `done` the signature with which it was last published or
-refused.
+Logs, databases and delivered files change too, but belong to no save. Otherwise a growing `train.log` would
+make a save seem to go on for ever. A log is recognised by its appends and rewrites (`ChangeHistory`).
 """
 
 from collections.abc import Collection, Iterable
@@ -75,9 +69,7 @@ class FileChanges:
             elif not history.is_log:
                 # Staying open suggests a log. But if the program has closed `step-5.bin`, an open
                 # `step-6.bin` is a checkpoint whose writer has paused.
-                is_open = (
-                    name in self._findings.being_written and pattern_of(name) not in self._closed_patterns
-                )
+                is_open = name in self._findings.being_written and not self._was_closed_before(name)
                 history.is_log = history.looks_like_a_log(seen.signature, now, share, is_open=is_open)
 
     def note_sent_closed(self, name: str) -> None:
@@ -92,9 +84,8 @@ class FileChanges:
 
     def goes_alone(self, name: str) -> bool:
         """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""
-        is_database = (
-            name in self._findings.databases or self._settling.seen[name].evidence is Evidence.SNAPSHOT
-        )
+        is_snapshot = self._settling.seen[name].evidence is Evidence.SNAPSHOT
+        is_database = name in self._findings.databases or is_snapshot
         return self._is_delivered_or_pruned(name) or self.histories[name].is_log or is_database
 
     def _is_delivered_or_pruned(self, name: str) -> bool:
@@ -131,9 +122,10 @@ class FileChanges:
         """
         seen = self._settling.seen[name]
         is_shorter = seen.done is not None and seen.signature.size < seen.done.size
-        return name in self._findings.being_written and (
-            is_shorter or pattern_of(name) in self._closed_patterns
-        )
+        return name in self._findings.being_written and (is_shorter or self._was_closed_before(name))
+
+    def _was_closed_before(self, name: str) -> bool:
+        return pattern_of(name) in self._closed_patterns
 
 
 def _is_same(old: Signature | None, new: Signature) -> bool:

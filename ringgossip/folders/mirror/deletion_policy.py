@@ -1,19 +1,11 @@
 """Decide whether a file that was deleted from a mirror may expire on the other nodes too.
 
-A trainer saves `step-6.pt` and deletes `step-5.pt`. That is a *rotation*, and the old name should *end*:
-expire everywhere. After `rm -r`, or a save that was killed halfway, the other nodes must keep their copies.
+A trainer saves `step-6.pt` and deletes `step-5.pt`. After such a rotation, the old name should expire
+everywhere. After `rm -r`, or a save that was killed halfway, the other nodes must keep their copies.
 
-`step-6.pt` is the *successor* of `step-5.pt` because it is later and has the same *pattern*: the path with
-its numbers and ids masked. If no names match, later files with nearly as many bytes can be the successors.
-
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. Files
-that were saved together and deleted together get one `Replacement`. Its `ReplacementState` is, from the
-lowest and best:
-
-- `REPLACED`: another node or the bucket has successors;
-- `SUCCESSOR_UNSENT`: successors exist, but only here;
-- `SUCCESSOR_DELETED`: they were deleted too;
-- `NO_SUCCESSOR`: there are none.
+`step-6.pt` is the successor because it is later and has the same pattern. If no names match, later files with
+nearly as many bytes can be the successors. Files that were saved together and deleted together get one
+`Replacement`, whose `ReplacementState` says how far their successors have got.
 
 This module gathers the facts: `settling.seen` has the files in the folder, and `absences.deleted` the
 deletions, each with the save during which it happened (None if the peer was down). `replacing.py` finds the
@@ -289,7 +281,7 @@ class DeletionPolicy:
 
         That is so if the save left a truncated file with one of their patterns, and published no such file.
         """
-        truncated = (settling.seen.get(name) for name in _like_deleted(save.cut, verdict))
+        truncated = (settling.seen.get(name) for name in _like_deleted(save.truncated, verdict))
         # None: the file is gone, perhaps deleted by the next run. If it has changed since the save instead,
         # its writer had only paused.
         was_left_truncated = any(seen is None or seen.since <= save.changed_at for seen in truncated)

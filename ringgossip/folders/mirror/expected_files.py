@@ -1,11 +1,9 @@
 """Learn which files the saves of a mirror usually have, so that it can recognise a complete one.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-*pattern* is a path with its numbers and ids masked, such as `step-#/rank#.pt`. A save's *shape* counts its
-files by pattern. The *usual* shape for a pattern is what the last saves with that pattern had in common.
-
-Among three or more saves, a single incomplete one does not change what is usual. Otherwise, after one killed
-save, the next would be sent when it is half written.
+A trainer has always saved `model-#.pt` with `optimizer-#.pt`, so a model alone is not yet a whole save. The
+*usual* files for a pattern are what the last saves with that pattern had in common. Among three or more
+saves, a single incomplete one does not change them. Otherwise, after one killed save, the next would be sent
+when it is half written.
 """
 
 from collections import Counter, deque
@@ -18,7 +16,7 @@ from ringgossip.content.order import pattern_of
 _REMEMBERED: Final = 12  # saves of each pattern
 MAX_PATTERNS: Final = 4096  # Random names each have a pattern of their own.
 
-Shape = Counter[str]
+Shape = Counter[str]  # the number of files of each pattern
 
 
 def shape_of(paths: Iterable[str]) -> Shape:

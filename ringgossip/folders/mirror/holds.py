@@ -1,17 +1,11 @@
 """Keep the rest of an interrupted save on its machine: rule 3 of `mirror-rules.md`.
 
-A trainer writes `model.pt`, and is killed while it writes `optimizer.pt`. That file is truncated (`cut` in
-the code), fails its format check and is not sent. Sending `model.pt` alone would give readers new weights
-beside an old optimizer. So a truncated file *holds* back its *partners*: the files usually saved with it.
+A trainer writes `model.pt`, and is killed while it writes `optimizer.pt`. That file is truncated, fails its
+format check and is not sent. Sending `model.pt` alone would give readers new weights beside an old optimizer.
+So the files that are usually saved with a truncated one are *held* back too.
 
-Earlier *saves*, the sets of files that the program wrote together, show which those are. Names change from
-save to save, so they are compared by *pattern*: the path with its numbers and ids masked. A `Shape` is a
-`Counter` of patterns, such as one `model-#.pt` and one `optimizer-#.pt`. `expected_with(shape)` returns the
-shape that recent saves with these patterns had in common; it is empty if there were none. `expected <= shape`
-then means that `shape` has enough files of each pattern for a complete save.
-
-`unsent.saves` maps each changed file that is not sent yet to its save, and `save.files` maps each file of a
-save to its own shape.
+Earlier saves show which those are. Names change from save to save, so the shapes of saves are compared.
+`expected <= shape` means that `shape` has enough files of each pattern for a complete save.
 """
 
 from collections.abc import Mapping
@@ -37,78 +31,76 @@ class Holds:
         self._learner = learner
         self._expected = learner.expected
         # For each pattern whose partners are unknown: the first save in which such a file was truncated.
-        self._first_cuts: dict[str, Save] = {}
+        self._first_truncated: dict[str, Save] = {}
 
     def update(self, now: float) -> None:
         """Note the truncated files of the last scan, and replace `unsent.held` with their partners."""
         held: dict[str, str] = {}
-        for cut in filter(self._unsent.failed_check, self._unsent.saves):
-            save = self._unsent.saves[cut]
-            if cut in save.files:
-                self._note_truncated(cut, save)
-                held |= dict.fromkeys(
-                    filterfalse(self._unsent.failed_check, self._partners_of_truncated(cut, save)), cut
-                )
+        for truncated in filter(self._unsent.failed_check, self._unsent.saves):
+            save = self._unsent.saves[truncated]
+            if truncated in save.files:
+                self._note_truncated(truncated, save)
+                partners = self._partners_of(truncated, save)
+                held |= dict.fromkeys(filterfalse(self._unsent.failed_check, partners), truncated)
         self._unsent.hold(held, now)
 
     def reasons(self, now: float) -> dict[str, str]:
         """Return name -> reason for the held files, for `status`."""
         return {
-            name: f"it was saved with {cut}, which is truncated"
-            for name, cut in self._unsent.held.items()
-            if self._changes.has_settled(cut, now)  # Until then its writer may go on.
+            name: f"it was saved with {truncated}, which is truncated"
+            for name, truncated in self._unsent.held.items()
+            if self._changes.has_settled(truncated, now)  # Until then its writer may go on.
         }
 
-    def _note_truncated(self, cut: str, save: Save) -> None:
-        """Mark a file of `save` as truncated, and update `_first_cuts` if its partners are unknown."""
-        save.cut.add(cut)
+    def _note_truncated(self, name: str, save: Save) -> None:
+        """Mark a file of `save` as truncated, and update `_first_truncated` if its partners are unknown."""
+        save.truncated.add(name)
         # After a restart, only the published records show what is usual.
         self._learner.catch_up()
-        if not self._expected.expected_with(save.files[cut]):
-            first = self._first_cuts.get(pattern_of(cut), save)
-            put_newest(self._first_cuts, pattern_of(cut), first, MAX_PATTERNS)
+        if not self._expected.expected_with(save.files[name]):
+            first = self._first_truncated.get(pattern_of(name), save)
+            put_newest(self._first_truncated, pattern_of(name), first, MAX_PATTERNS)
 
-    def _partners_of_truncated(self, cut: str, save: Save) -> list[str]:
-        """Return the unsent files that the truncated file `cut` holds back.
+    def _partners_of(self, truncated: str, save: Save) -> list[str]:
+        """Return the unsent files that a truncated file holds back.
 
         These are the files of its save that usually come with it. If no earlier save shows which those are,
         it holds all of its save, but only the first time: a file may fail its check in every save, and
         nothing would ever be sent.
         """
-        if expected := self._expected.expected_with(save.files[cut]):
-            intact = {
-                name: shape for name, shape in save.files.items() if not self._unsent.failed_check(name)
-            }
+        if expected := self._expected.expected_with(save.files[truncated]):
+            intact = {name: save.files[name] for name in filterfalse(self._unsent.failed_check, save.files)}
             # There are enough intact files for a whole save, so several saves have run together.
             if expected <= total(intact.values()):
-                return self._left_over_before(cut, intact, expected)
-            return self._unsent_beside(cut, expected)
-        is_first = self._first_cuts[pattern_of(cut)] is save
-        partners = self._unsent_beside(cut, save.shape) if is_first else []
+                return self._left_over_before(truncated, intact, expected)
+            return self._unsent_beside(truncated, expected)
+        pattern = pattern_of(truncated)
+        is_first = self._first_truncated[pattern] is save
+        partners = self._unsent_beside(truncated, save.shape) if is_first else []
         # A name with a final slash is a folder that is sent as a unit, and is a whole checkpoint. So a
         # truncated `checkpoint-3/` does not hold `checkpoint-2/`.
-        return [name for name in partners if not (name.endswith("/") and pattern_of(name) == pattern_of(cut))]
+        return [name for name in partners if not (name.endswith("/") and pattern_of(name) == pattern)]
 
-    def _unsent_beside(self, cut: str, patterns: Shape) -> list[str]:
-        """Return the unsent files with one of these patterns, from every save that includes `cut`.
+    def _unsent_beside(self, truncated: str, patterns: Shape) -> list[str]:
+        """Return the unsent files with one of these patterns, from every save that includes `truncated`.
 
-        That may be an earlier save too, if the program overwrote `cut` before that save was sent.
+        That may be an earlier save too, if the program overwrote that file before the save was sent.
         """
         return [
             name
             for name, save in self._unsent.saves.items()
-            if cut in save.files and not patterns.keys().isdisjoint(save.files.get(name, ()))
+            if truncated in save.files and not patterns.keys().isdisjoint(save.files.get(name, ()))
         ]
 
-    def _left_over_before(self, cut: str, intact: Mapping[str, Shape], expected: Shape) -> list[str]:
-        """Return the partners of `cut` among the `intact` files of several saves that were taken for one.
+    def _left_over_before(self, truncated: str, intact: Mapping[str, Shape], expected: Shape) -> list[str]:
+        """Return a truncated file's partners among the `intact` files of several saves taken for one.
 
         A program saves step 2, is killed while it writes `optimizer-3`, restarts and saves step 4, all with
-        no long pause. Steps 2 and 4 must be sent. Only `model-3`, written just before `cut`, must stay.
+        no long pause. Steps 2 and 4 must be sent. Only `model-3`, written just before the kill, must stay.
         """
         modified = self._settling.modified
-        # The files that are still in the folder (`states`), and are no newer than `cut`.
-        older = [name for name in intact if name in self._changes.states and modified(name) <= modified(cut)]
+        in_folder = (name for name in intact if name in self._changes.states)
+        older = [name for name in in_folder if modified(name) <= modified(truncated)]
         # Divide them into saves of the usual shape, and take the last if it is incomplete. Of `model-2`,
         # `optimizer-2` and `model-3`, that is `model-3`.
         left_over = last_part({name: intact[name] for name in sorted(older, key=modified)}, expected)

@@ -1,14 +1,10 @@
 """Decide how an author treats a checkpoint that several machines save: rule 7 of `mirror-rules.md`.
 
 Machine A writes `step-5/rank0.pt` to its disk, and machine B writes `step-5/rank1.pt` to its own. A job needs
-both to resume. Such a checkpoint folder is a *joint step*, and each machine's files in it are its *share*.
+both parts to resume.
 
-- If each machine publishes `step-5/` as one artifact, readers get only one share. `must_merge` detects that.
-- If A deletes its share, other nodes keep their copies until both shares of `step-6/` have a copy.
-
-A `Replacement` has deleted files, the later files that take their place (*successors*), and a
-`ReplacementState`. From the lowest and best, the successors have a copy elsewhere, are unsent, were deleted
-too, or do not exist.
+- If each machine publishes `step-5/` as one artifact, readers get only one part. `must_merge` detects that.
+- If A deletes its part, other nodes keep their copies until both parts of `step-6/` have a copy.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,22 +15,22 @@ from ringgossip.content.steps import SAME_STEP, Step, Steps
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 
 
-def must_merge(ours: Record, rival: Record, counting: Record | None) -> bool:
+def must_merge(ours: Record, theirs: Record, counting: Record | None) -> bool:
     """Return whether two machines have saved different files into a folder that each lists as one artifact.
 
-    `ours` and `rival` are their versions of the folder. Readers get only the latest version, `counting`. So
-    if this returns True, the caller withdraws `ours` and publishes its files singly.
+    Of the folder's versions `ours` and `theirs`, readers get only the latest, `counting`. So if this returns
+    True, the caller withdraws `ours` and publishes its files singly.
     """
     # `file_names` has hashes of the names inside a folder. Records from before 0.7.0 lack it.
-    if not (ours.attrs.file_names and rival.attrs.file_names):
+    if not (ours.attrs.file_names and theirs.attrs.file_names):
         return False
-    if abs(ours.attrs.saved_at - rival.attrs.saved_at) > SAME_STEP:
+    if abs(ours.attrs.saved_at - theirs.attrs.saved_at) > SAME_STEP:
         return False  # Another run uses the same names.
-    if rival.withdrawn:
+    if theirs.withdrawn:
         # The other machine has noticed first. It put `file_names` into its withdrawal to signal that, because
         # we may never see the version that it withdrew.
         return True
-    later, earlier = (ours, rival) if counting == ours else (rival, ours)
+    later, earlier = (ours, theirs) if counting == ours else (theirs, ours)
     # Merge if readers would lose a file: the later folder has `rank1.pt`, but not `rank0.pt`.
     return lacks_parts(later.attrs.file_names, of=earlier.attrs.file_names)
 
@@ -43,7 +39,7 @@ def step_of_deleted(verdict: Replacement, steps: Steps, is_our_file: Callable[[R
     """Return the step that deleted files were in, if their expiry depends on other machines; else None.
 
     It depends on them if the step is joint, or lacks files that the previous step had: another machine's
-    share may be yet to arrive.
+    part may be yet to arrive.
     """
     step = next(filter(None, map(steps.of, verdict.records)), None)
     if step is None or not (step.is_joint or step.lacks_files):
@@ -64,8 +60,8 @@ def with_other_machines(
 ) -> Replacement:
     """Judge deleted files of a step by the later steps of all machines, instead of by our own files.
 
-    Otherwise A would expire its share of `step-5/` once its share of `step-6/` has a copy. If B then failed
-    with its share of `step-6/` unsent, half of each step would remain.
+    Otherwise A would expire its part of `step-5/` once its part of `step-6/` has a copy. If B then failed
+    with its part of `step-6/` unsent, half of each step would remain.
 
     If a job goes on with fewer ranks from `step-6/`, that step stays with the last full one, `step-5/`. It
     shows new readers that the equally small steps after it are complete.
@@ -82,7 +78,7 @@ def with_other_machines(
     if not any(is_in_folder(file) for other in full for file in other.saved):
         return verdict._replace(state=ReplacementState.NO_SUCCESSOR)
     # The successors are the same author's files in the nearest of them, or else all of its files.
-    share = [file for file in full[0].saved if file.origin == verdict.records[0].origin] or full[0].saved
-    # The best standing counts: one later step that is fully copied is enough.
+    part = [file for file in full[0].saved if file.origin == verdict.records[0].origin] or full[0].saved
+    # The best state counts: one later step that is fully copied is enough.
     state = min(state_of(other.saved) for other in full)
-    return Replacement(verdict.records, state, sorted(share, key=lambda file: -file.size))
+    return Replacement(verdict.records, state, sorted(part, key=lambda file: -file.size))

@@ -1,10 +1,8 @@
 """Decide what happens to a file that was deleted from a mirrored folder: rule 5 of `mirror-rules.md`.
 
-A trainer saves `step-6.pt` and deletes `step-5.pt`. That is a *rotation*, and `step-6.pt` is the *successor*.
-Once another node or the bucket has the successor, `step-5.pt` is *replaced*, and we *end* its name: we sign a
-withdrawal that makes it expire on all nodes. After `rm -r`, no successor remains, so other nodes keep it.
-
-We also decide when to release *our copy*, usually a descriptor that keeps the deleted file open.
+A trainer saves `step-6.pt` and deletes `step-5.pt`. Once another node or the bucket has that successor, we
+sign a tombstone that makes `step-5.pt` expire on all nodes. After `rm -r`, no successor remains, so other
+nodes keep it. We also decide when to release our copy, usually a descriptor that keeps the file open.
 
 | `ReplacementState` | the deleted file | its name ends | our copy |
 |---|---|---|---|
@@ -17,9 +15,8 @@ In the second row, the trainer saves faster than we can send. If a file of the d
 other node, and none is downloading that save, they should fetch its successor instead. A file that was only
 renamed ends once it is safe under its new name.
 
-Files that were saved together and deleted together get one `Replacement`, whose `state` is their row in this
-table. Each name still gets its own withdrawal: expiring everything up to `step-5.pt` would also end an older
-checkpoint that the trainer keeps as its best.
+Files that were saved and deleted together get one row of this table, but each name gets its own tombstone:
+expiring everything up to `step-5.pt` would also end an older checkpoint that the trainer keeps as its best.
 
 `absences.py` finds the deleted files, `deletion_policy.py` gives the verdicts, and `own_copies.py` says when
 our copy is idle. `MirrorReport.hold` decides nothing: it only notes for `status` why a name stays.
@@ -51,7 +48,7 @@ _BATCH: Final = 1000  # records signed per pass
 class Decisions(NamedTuple):
     """The names that the caller is to end after a scan, and the copies that it is to release."""
 
-    ends: list[tuple[Record, VersionAttributes]]  # names to expire, each with the terms of its withdrawal
+    ends: list[tuple[Record, VersionAttributes]]  # names to expire, each with the attributes of its tombstone
     releases: list[Record]  # versions of which our own copy goes
     warning: str = ""  # for the log
 
@@ -124,7 +121,7 @@ class Mirror:
 
         There are three exceptions:
 
-        - A checkpoint stays while a *pointer*, a file such as `latest.txt`, names it.
+        - A checkpoint stays while a pointer names it.
         - Another author's file stays unless a save has deleted it.
         - Our part of a checkpoint of several machines is not released when idle.
         """
@@ -132,13 +129,12 @@ class Mirror:
         pointers = self._pointers_by_target(settling)
         ours = (record for record in deleted if record.origin == self._core.name)
         renamed = [record for record in ours if policy.is_renamed(settling, record)]
-        ends = {
-            record: _tombstone_of_renamed(record) for record in renamed if not _is_named([record], pointers)
-        }
+        not_named = (record for record in renamed if not _is_named([record], pointers))
+        to_end = {record: _tombstone_of_renamed(record) for record in not_named}
         # `unseen` names were published without `mirror`, and this mirror has never found their files. The
         # user may have offloaded them, so their absence ends nothing.
         to_judge = [
-            record for record in deleted if record not in ends and record.name not in self.absences.unseen
+            record for record in deleted if record not in to_end and record.name not in self.absences.unseen
         ]
         verdicts = policy.decide(settling, to_judge, now)
         # A trainer deletes step 5 to make room, and is killed while it writes step 6. It needs step 5 back.
@@ -159,10 +155,8 @@ class Mirror:
                 # unless a save has deleted and replaced them. Our own files end even if they were deleted by
                 # hand or while the peer was down, but that is no rotation: see `_tombstone_attrs`.
                 is_rotation = not policy.is_outside_a_save(settling, verdict)
-                ends |= {
-                    record: _tombstone_attrs(record, verdict, is_rotation=is_rotation)
-                    for record in verdict.records
-                }
+                for record in verdict.records:
+                    to_end[record] = _tombstone_attrs(record, verdict, is_rotation=is_rotation)
             elif verdict.state is ReplacementState.REPLACED:
                 # A user has deleted a lost trainer's checkpoint by hand, say: it stays, so report it. Other
                 # replaced files only wait, for a few seconds or for the save in progress.
@@ -177,8 +171,8 @@ class Mirror:
         self._keep_beside_other_trainers(to_judge)
         # The idle copies, or all of them if the next save would not fit on the disk.
         releases = self._copies.releasable(settling, to_judge, idle, free)
-        self._copies.note_ended(record for record in to_judge if record in ends)
-        return Decisions(list(ends.items())[:_BATCH], releases)
+        self._copies.note_ended(record for record in to_judge if record in to_end)
+        return Decisions(list(to_end.items())[:_BATCH], releases)
 
     def _keep_beside_other_trainers(self, deleted: list[Record]) -> None:
         """Keep our copies of deleted files if another trainer saved similar names at about the same time.
@@ -226,22 +220,19 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
 
 
 def _tombstone_attrs(record: Record, verdict: Replacement, *, is_rotation: bool) -> VersionAttributes:
-    """Return the terms of the withdrawal that ends a deleted name.
+    """Return the attributes of the tombstone for a deleted name.
 
     Other nodes keep the last rotated checkpoint for a rollback, until the next rotation displaces it. Any
     other deletion may be a mistake, so it is marked `BY_NOTHING`, and later deletions do not displace it.
     """
     how = Replaced.BY_PATTERN if verdict.is_by_pattern else Replaced.BY_OTHER_NAMES
-    return tombstone_attrs(
-        record, how if is_rotation else Replaced.BY_NOTHING, verdict.successors[:MAX_NAMED]
-    )
+    successors = verdict.successors[:MAX_NAMED]
+    return tombstone_attrs(record, how if is_rotation else Replaced.BY_NOTHING, successors)
 
 
 def _tombstone_of_renamed(record: Record) -> VersionAttributes:
-    """Return the terms of the withdrawal that ends the old name of a renamed file."""
-    if record.attrs.versions > 1:
-        return VersionAttributes(
-            renamed=True
-        )  # The user has set `versions`, so the earlier ones must not expire.
+    """Return the attributes of the tombstone for the old name of a renamed file."""
+    if record.attrs.versions > 1:  # The user has set `versions`, so the earlier ones must not expire.
+        return VersionAttributes(renamed=True)
     series = record.series or mirror_series(record.kind, record.name)
     return VersionAttributes(expired=True, series=series, parts=record.attrs.parts, renamed=True)

@@ -5,8 +5,6 @@ Deleting a file does not by itself remove it from the cluster. There are three w
 - `mirror_holds_back`: it was deleted from a mirror, but must stay, mostly because nothing replaces it yet.
 - `left_behind`: this mirror never saw it, because it is from an earlier folder or a trainer that is gone.
 - `deleted_pile_up`: the folder is shared without `mirror`, so its deletions never spread.
-
-To *offload* a file is to hand it to other nodes in order to delete it here, so its name stays listed.
 """
 
 from collections.abc import Iterator
@@ -68,7 +66,7 @@ class MirrorReport:
         deleted = self._absences.deleted
         self._logged &= {deletion.record for deletion in deleted.values()}
         states = filter(None, map(settling.seen.get, save.files))
-        if save.cut or any(seen.done != seen.signature for seen in states):
+        if save.truncated or any(seen.done != seen.signature for seen in states):
             return ""
         # A trainer may delete step 5, and then take a while to write step 6 under a temporary name.
         deleted_before = max(save.sent_at, now - LONGEST_WAIT)

@@ -1,9 +1,8 @@
 """Free the disk space of the models that a program has deleted from a mirrored folder.
 
-A trainer deletes `step-5.pt` to make room. We still have *our copy*, usually an open descriptor, so the space
-is not freed. We release the copy once it is *idle*: a *successor* such as `step-6.pt` exists, and no node or
-bucket is receiving `step-5.pt`, or a delta against it. A `Replacement` has such deleted files and their
-successors.
+A trainer deletes `step-5.pt` to make room. We still have our copy, usually an open descriptor, so the space
+is not freed. We release the copy once it is *idle*: a successor such as `step-6.pt` exists, and no node or
+bucket is receiving `step-5.pt`, or a delta against it.
 
 If the disk has no room for the next checkpoint, we release all these copies at once. Even that is too late
 for a trainer that deletes and saves between two scans. So while `lacks_room_for_a_save` is true, the peer

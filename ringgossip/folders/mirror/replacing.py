@@ -1,18 +1,16 @@
 """Find the files that replace those deleted from a mirrored folder: rule 5 of `mirror-rules.md`.
 
-A trainer writes `step-5/rank0.pt` and `step-5/rank1.pt` together, as one *save*, and later deletes both. The
-other nodes must keep them until later files, their *successors*, take their place. There are two ways:
+A trainer saves `step-5/rank0.pt` and `step-5/rank1.pt`, and later deletes both. The other nodes must keep
+them until they have successors, which are found in two ways:
 
-- *By pattern.* A pattern is a path with its numbers and ids masked, here `step-#/rank#.pt`. A later save must
-  add as many files of each pattern, so `step-6/rank0.pt` alone is not enough.
-- *By bytes*, for unrelated names such as `otter.pt` and `heron.pt`. The save that deleted the files must be
+- By pattern. A later save must add as many files of each pattern, so `step-6/rank0.pt` alone is not enough.
+- By bytes, for unrelated names such as `otter.pt` and `heron.pt`. The save that deleted the files must be
   complete, and have nine tenths of their bytes.
 
 A successor must be in the same folder or in a new one, so one seed of a sweep does not replace another. A
 data set is written in many saves, so for other kinds than models all later saves count together (`adds_up`).
 
-`gone` is always a group of files that were saved together and deleted together. A `Shape` is a `Counter` of
-patterns.
+`gone` is always a group of files that were saved together and deleted together.
 """
 
 from bisect import bisect_right
@@ -28,7 +26,7 @@ from ringgossip.folders.mirror.expected_files import Shape, shape_of
 
 
 class ReplacementState(IntEnum):
-    """How far deleted files are from being replaced."""
+    """How far deleted files are from being replaced. The lowest is the best."""
 
     REPLACED = auto()  # Another node or the bucket has successors.
     SUCCESSOR_UNSENT = auto()  # Successors exist, but only on this machine.
@@ -48,7 +46,7 @@ class File(NamedTuple):
 
 
 class Replacement(NamedTuple):
-    """The standing of deleted files that expire together."""
+    """Deleted files that expire together, and what replaces them."""
 
     records: list[Record]
     state: ReplacementState
@@ -125,15 +123,12 @@ class LaterSaves:
         records = [file.record for file in gone]
         nearest = _largest_first(self._all.successors(gone))
         if not self._present.successors(gone):
-            return Replacement(
-                records,
-                ReplacementState.SUCCESSOR_DELETED if nearest else ReplacementState.NO_SUCCESSOR,
-                nearest,
-            )
-        is_copied = self._copied.successors(gone)
-        return Replacement(
-            records, ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT, nearest
-        )
+            state = ReplacementState.SUCCESSOR_DELETED if nearest else ReplacementState.NO_SUCCESSOR
+        elif self._copied.successors(gone):
+            state = ReplacementState.REPLACED
+        else:
+            state = ReplacementState.SUCCESSOR_UNSENT
+        return Replacement(records, state, nearest)
 
     def by_bytes(self, gone: list[File], saved: Iterable[File], lacking: Shape) -> list[Record]:
         """Return the files that replace deleted ones whose names show no successor; none if none do.

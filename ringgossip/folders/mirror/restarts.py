@@ -1,12 +1,8 @@
 """Reconstruct the saves that a program has made while the peer was down, from the times of their files.
 
 At startup the peer finds `model-5.pt`, `optimizer-5.pt` and `model-6.pt`. Readers must get the first two
-together, because they are one *save*. A running peer sees the pauses between saves, but now it has only the
-gaps between mtimes, and the *usual* files: those that earlier saves had in common. Saves are compared by
-*shape*: the number of files of each *pattern*, which is a path with its numbers and ids masked.
-
-`unsent.saves` maps each changed file that is not sent yet to its save. `seen[name].done` is None for a file
-that is neither published nor refused.
+together, because they are one save. A running peer sees the pauses between saves, but now it has only the
+gaps between mtimes, and the files that earlier saves usually had (`expected_files.py`).
 """
 
 import math
@@ -14,11 +10,7 @@ from collections.abc import Mapping
 
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import Shape, total
-from ringgossip.folders.mirror.save import (
-    LONGEST_WAIT,
-    Save,
-    by_quiet_moments,
-)
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.folders.mirror.save_examples import Learner
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.settling import Settling
@@ -81,7 +73,7 @@ class EarlierSaves:
         modified = self._settling.modified
         # One minute before the newest write, in nanoseconds.
         since = max(map(modified, written), default=math.inf) - LONGEST_WAIT * 1e9
-        # A file that was open in the previous scan is being continued, and not recreated.
+        # A file that was open in the previous scan is being continued, and not written anew.
         begun = total(shape for name, shape in written.items() if name not in self._changes.was_open)
         recent = (
             save

@@ -1,17 +1,13 @@
 """Find the checkpoint from which a job can resume, for the command `wait --all --delivered`.
 
-Machines A and B each save their own files, their *share*, into checkpoint folders such as `step-5/`. Such a
-folder is a *step*, and is *joint* if it has several shares. B fails before it has sent its share of
-`step-6/`. The job must then resume from `step-5/`, and a file such as `latest` must name that step again.
+Machines A and B each save their part of `step-5/`. B fails before it has sent its part of `step-6/`. The job
+must then resume from `step-5/`, and a pointer such as `latest` must name that step again.
 
 `step-6/` has fewer files than the job's previous step, `Step.before`, so its `lacks_files` is set. It is also
-*partial*, which means that readers wait for the rest. It stops being partial if the next step shows that the
-job now has fewer machines. A step is *broken* if it is partial, or if no living node has one of its files.
+partial (`content/steps.py`), and readers wait for the rest, unless the next step shows that the job now has
+fewer machines. A step is *broken* if it is partial, or if no living node has one of its files.
 
 `Step.files` is all that the folder has. `Step.saved` leaves out later additions, like an evaluator's results.
-
-The steps of a job have one *pattern*: the path with its numbers and ids masked, such as `step-#/`. A *record*
-is the signed description of one version of a file, and its *root* is the hash of the content.
 """
 
 import re
@@ -31,7 +27,7 @@ from ringgossip.folders.mirror.expected_files import ExpectedFiles, shape_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer.queries import Queries
 
-_REPORT_AFTER: Final = 10.0  # seconds since the first machine published its share
+_REPORT_AFTER: Final = 10.0  # seconds since the first machine published its part
 
 
 class ResumePoint(NamedTuple):

@@ -1,10 +1,7 @@
-"""A *save*: the changes that a program makes in a mirrored folder between two pauses, or *quiet moments*.
+"""One save of an observed mirror: the changes that a program makes in its folder between two pauses.
 
 A trainer writes `step-5/model.pt` and `step-5/optimizer.pt`. Readers need both, so they are published in one
 `SaveBatch`, and their records name each other (`content/saves.py`).
-
-To see whether a save is complete, the mirror compares it with the *usual* files, which recent saves had in
-common. For that, a `Shape` counts files by *pattern*: their path with its numbers and ids masked.
 """
 
 import math
@@ -30,7 +27,7 @@ class Save:
     sent: dict[str, Shape] = field(default_factory=dict)  # those that were sent
     sent_at: float = -math.inf
     lacking: Shape = field(default_factory=Shape)  # the usual files without which it was sent
-    cut: set[str] = field(default_factory=set)  # those of `files` that were last seen truncated
+    truncated: set[str] = field(default_factory=set)  # those of `files` that were last seen truncated
     boundaries: SaveBoundaries = field(default_factory=SaveBoundaries)
     paused: float = 0.0  # seconds between its changes, without those in which a file was being written
     is_endless: bool = False  # Files were sent without a quiet moment, because none came.
@@ -49,7 +46,7 @@ class Save:
         for folder in folders:
             self.files.pop(folder, None)
             self.sent.pop(folder, None)
-        self.cut -= folders
+        self.truncated -= folders
         # `boundaries` is the history of changes in which repeated saves are sought.
         self.boundaries.forget(folders)
 

@@ -1,14 +1,12 @@
 """Find the boundaries between saves in a folder whose program saves without a long pause.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. Normally
-it is over when the folder has been quiet for some seconds, and the mirror then learns its *shape*: the count
-of its files by their path with numbers masked.
+Normally a save is over when the folder has been quiet for some seconds, and the mirror then learns its shape.
+If a program saves more often, its folder is never quiet, so nothing would ever be learned.
 
-If a program saves more often, its folder is never quiet, so nothing would ever be learned. But if the same
-files are overwritten again and again, or deleted for new ones, the longest pauses are those between the
-saves. New names alone show nothing: thirty shards, written three seconds apart, look like thirty saves. Only
-a folder that is one artifact is known to be a save of its own. The time that it takes to write a file is no
-pause.
+But if the same files are overwritten again and again, or deleted for new ones, the longest pauses are those
+between the saves. New names alone show nothing: thirty shards, written three seconds apart, look like thirty
+saves. Only a folder that is one artifact is known to be a save of its own. The time that it takes to write a
+file is no pause.
 """
 
 import math

@@ -1,11 +1,8 @@
 """Choose the examples from which a mirror learns which files a complete save has.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. A
-*shape* counts files by *pattern*: their path with its numbers and ids masked. `ExpectedFiles` keeps the
-shapes of recent saves, so that the mirror can send the next one as soon as it has the same files.
-
-The examples are the saves that the mirror has observed. After a restart or a failover it has observed none,
-so it reconstructs them from the *catalog*, the cluster's records of published files.
+`ExpectedFiles` keeps the shapes of recent saves, so that the mirror can send the next one as soon as it has
+the same files. The examples are the saves that the mirror has observed. After a restart or a failover it has
+observed none, so it reconstructs them from the catalog.
 """
 
 from collections.abc import Callable, Iterable
@@ -45,8 +42,7 @@ class Learner:
         minutes too, but spends that time writing, so the length of the pauses distinguishes them.
         """
         is_many_saves = save.is_endless and save.paused >= LONGEST_WAIT / 2
-        # `cut` has its truncated files.
-        if save.files and not (save.cut or is_many_saves):
+        if save.files and not (save.truncated or is_many_saves):
             self.expected.learn(save.shape)
 
     def expect_records(self) -> None:

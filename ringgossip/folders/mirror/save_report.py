@@ -1,8 +1,7 @@
 """What `status` says about the saves of one mirror.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. The
-mirror infers it from what earlier saves usually had, so it can be wrong. Truncated files, and those held back
-with them, are not reported here but among the skipped files.
+The mirror infers each save from what earlier ones usually had, so it can be wrong. Truncated files, and those
+held back with them, are not reported here but among the skipped files.
 """
 
 from collections.abc import Iterator

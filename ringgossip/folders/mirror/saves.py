@@ -1,12 +1,9 @@
 """Observe a mirrored folder, and group its changes into saves: rule 1 of `mirror-rules.md`.
 
 A trainer writes `model-5.pt` and `optimizer-5.pt`, and then trains on. Readers must get both files together,
-but the trainer does not say so. We infer it: a *save* is all changes between two *quiet* moments, in which
-nothing changes for `settle_seconds`. A *restless* file, such as a heartbeat, is rewritten all the time, so it
-does not count as a change.
-
-A save is expected to have the *usual* files, which recent saves had in common. To compare saves, a *shape*
-counts their files by *pattern*: the path with its numbers and ids masked, such as `model-#.pt`.
+but the trainer does not say so. We take for one save all changes between two *quiet* moments, in which
+nothing changes for `settle_seconds`. A file that is rewritten all the time, such as a heartbeat, does not
+count as a change. A save is expected to have the files that recent saves had in common.
 
 Each scan passes through these modules, which work on the state in `unsent.py`:
 
@@ -19,9 +16,8 @@ Each scan passes through these modules, which work on the state in `unsent.py`:
 | `holds.py` | which files stay behind with a truncated one |
 | `schedule.py` | what is sent now |
 
-`unsent.saves` maps each changed file that is not sent yet to its save. `changes.states` has the files of this
-scan, and `was_open` those that had a writer in the previous one. A save's *rhythm* is the history of its
-changes and pauses. It separates the saves of a program that saves too often for the folder to become quiet.
+`changes.states` has the files of this scan, and `was_open` those that had a writer in the previous one.
+`save.boundaries` separates the saves of a program that saves too often for the folder to become quiet.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -93,8 +89,7 @@ class Saves:
     def _observe(self, now: float) -> None:
         """Classify the changes of the last scan, and assign each written file to a save."""
         changes, scanner = self._changes, self._settling.scanner
-        # A *habit* is what we have observed of one file, such as that it is restless. `gone` maps each
-        # deleted name to its habit.
+        # `gone` maps each deleted name to its `ChangeHistory`, which shows for example that it was restless.
         changed, preexisting, gone = changes.scanned(now)
         # We did not see the files from before the start being written, so they are grouped by their mtimes.
         self._earlier.reconstruct(preexisting)
@@ -129,13 +124,13 @@ class Saves:
                 save.files.pop(name, None)
                 continue
             seen = self._settling.seen[name]
-            # `save.cut` has the files that looked truncated or unfinished. A file can recover without
+            # `save.truncated` has the files that looked truncated or unfinished. A file can recover without
             # changing: a rewritten shard looks unfinished only until the program writes the other shards and
             # `model.safetensors.index.json`. The save was not interrupted then.
-            has_recovered = name in save.cut and not self._unsent.failed_check(name)
+            has_recovered = name in save.truncated and not self._unsent.failed_check(name)
             is_unchanged_since_save = seen.since <= save.changed_at
             if has_recovered and is_unchanged_since_save:
-                save.cut.discard(name)
+                save.truncated.discard(name)
             history = self._changes.histories[name]
             if history.is_restless:
                 save.files.pop(name, None)
@@ -158,7 +153,7 @@ class Saves:
         # If `step-5/` was tracked as a unit and its files now appear singly, do not count them twice.
         self.current.forget_folders({folder for name in written for folder in folders_above(name)})
         self.current.files |= shapes
-        self.current.cut -= shapes.keys()
+        self.current.truncated -= shapes.keys()
         self.current.changed_at = now
         # The peer may have started between `model.pt` and `optimizer.pt`. The model then joins this save.
         self._earlier.take_over_recent(shapes)

@@ -1,29 +1,20 @@
 """Decide when a mirrored folder sends a checkpoint: rule 2 of `mirror-rules.md`.
 
-A trainer writes `model-5.pt` and then `optimizer-5.pt`. They are one *save*, and readers must get them
-together, but the trainer does not say when it has finished. There are two signs of that:
-
-- The folder is *quiet*: nothing has changed for the *settle time*, by default 5 seconds.
-- The save has the *usual* files, which recent saves had in common. To compare saves, a *shape* counts their
-  files by *pattern*: the path with its numbers and ids masked, such as `model-#.pt`.
+A trainer writes `model-5.pt` and then `optimizer-5.pt`. Readers must get them together, but the trainer does
+not say when it has finished. There are two signs of that: nothing has changed for the settle time, by default
+5 seconds, or the save has the usual files (`expected_files.py`).
 
 | if the save | it is sent |
 |---|---|
 | has all usual files, and each is closed | at once |
 | has a new pattern, or we cannot see whether its files are closed | after the settle time |
 | lacks a usual file | after one settle time for each earlier save that had more; at most a minute |
-| is *overdue*: the folder is never quiet | after a minute, then each settle time; only its finished files |
+| is overdue, as the folder is never quiet | after a minute, then each settle time; only its finished files |
 
-`unsent.saves` maps each changed file that is not sent yet to its save. Such a file may be:
+A changed file is *due* unless it is held with a truncated one (`holds.py`), or is itself an unfinished
+checkpoint. Its publication may still be refused, for example because this node lacks the right to its name.
 
-- *held*: it was saved together with a truncated file, and stays here until that is repaired or deleted;
-- *due*: neither held nor itself an unfinished checkpoint;
-- *refused*: its publication has failed, for example because this node lacks the right to its name.
-
-`settling.seen` has two times for it: `since` is its latest change, and `changed_at` its oldest unsent one.
-
-Before a node shuts down, a *drain* hands over its data, and shortens these waits. `settling.flushed_at` is
-when a drain last asked for this folder's files.
+A drain shortens these waits. `settling.flushed_at` is when a drain last asked for this folder's files.
 """
 
 import math
@@ -35,12 +26,7 @@ from ringgossip._base.text import names_text
 from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
-from ringgossip.folders.mirror.save import (
-    LONGEST_WAIT,
-    Save,
-    SaveBatch,
-    within_limit,
-)
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, within_limit
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading
@@ -69,10 +55,9 @@ class Schedule:
     def take(self, ready: list[str], now: float) -> list[SaveBatch]:
         """Return the batches to publish now, and note them as sent.
 
-        In order, these are the saves from before startup, the current save, the *restless* files (which are
-        rewritten all the time, like a heartbeat), and one batch for each file outside any save. `ready` are
-        the files that `Settling` considers finished on their own. If the current save has to wait, `waiting`
-        says why afterwards.
+        In order, these are the saves from before startup, the current save, the restless files
+        (`unrelated_files.py`), and one batch for each file outside any save. `ready` are the files that
+        `Settling` considers finished on their own. If the current save has to wait, `waiting` then says why.
         """
         settling = self._settling
         self.waiting = {}
@@ -286,11 +271,9 @@ class Schedule:
         expected = self._expected.expected_with(lacking)  # the model and the optimizer, but not the plot
         written = [name for name in due if not expected.keys().isdisjoint(self._changes.shape([name]))]
         begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
-        return (
-            expected
-            if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= expected
-            else Shape()
-        )
+        if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= expected:
+            return expected
+        return Shape()
 
     def _take_restless(self, names: list[str], now: float) -> Iterable[SaveBatch]:
         """Yield one batch of the files that are rewritten all the time, such as heartbeats, if it is due.

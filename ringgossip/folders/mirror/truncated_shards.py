@@ -4,8 +4,7 @@ A sharded checkpoint is completed by one file that is written last: the index of
 `.metadata` of a PyTorch distributed checkpoint. If a program is killed while it overwrites the shards, some
 are newer than that file. Old and new shards would then load together without any error.
 
-`found` maps each file of a scan to its size, times and inode. `records.counting(name)` is the latest
-published version by any author, or None.
+`records.counting(name)` is the latest published version by any author, or None.
 """
 
 from collections.abc import Mapping

@@ -1,9 +1,9 @@
 """Recognise the files of a mirror that keep changing without being part of a checkpoint.
 
-A mirror takes a quiet folder for the end of a *save*, the files that a program writes together. Quiet means
-no change for the *settle time*. Two kinds of file would prevent that for ever, so they do not count:
+A mirror takes a save for finished once nothing has changed for the settle time. Two kinds of file would
+prevent that for ever, so they do not count:
 
-- A *log* has no checkpoint format, has only grown, and has stayed open or kept growing for the settle time.
+- A log has no checkpoint format, has only grown, and has stayed open or kept growing for the settle time.
 - A *restless* file, such as a heartbeat, is rewritten again and again without being sent as part of a save.
 
 Both are known by what happens to them, and not by their names.

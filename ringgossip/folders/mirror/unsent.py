@@ -1,17 +1,11 @@
 """The changed files of a mirror that have yet to be sent, each with its save.
 
-A *save* is the set of files that a program writes together, such as a model and its optimizer state. If one
-of them is truncated (`cut` in the code), those that belong with it are *held*: they stay on this machine too.
-
-`settling.seen` has each file's `signature` (size, times and inode), and as `done` the signature with which it
-was last published or refused. So `done == signature` means that its present state has been dealt with.
+If one file of a save is truncated, those that belong with it stay on this machine too (`holds.py`).
 """
 
 import math
 
-from ringgossip.folders.mirror.save import (
-    Save,
-)
+from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
 
 

@@ -1,7 +1,7 @@
 """Choose the pairs of files in which games may count twice: a gone node's file, and later ones.
 
 A machine comes back under a new node name, and publishes its file of games again, with more games in it. The
-new file *continues* the old one, and a reader that has both finds the old games twice.
+new file continues the old one, and a reader that has both finds the old games twice.
 
 A fleet has too many files to compare all pairs. A file that continues another has the same name, or it was
 being written when its machine went: it is then among the last of the old node, and the first of the new.

@@ -1,8 +1,8 @@
 """`dedupe` on a `share:` entry: decide which files are only copies of another author's.
 
 rsync has put a player's jobs on fifteen trainers. If each published them, programs would find every game
-sixteen times. So a file that we do not list, and that equals another author's version, is remembered as a
-*copy*, and is not published.
+sixteen times. So a file that equals another author's version is remembered as a copy, and is not published,
+unless we already list its name.
 
 | then | the file |
 |---|---|
@@ -16,10 +16,6 @@ sixteen times. So a file that we do not list, and that equals another author's v
 
 Programs load a model or npz by its name, and a save of one says which version is to count. So `NamedCopies`
 has narrower rules for those kinds.
-
-A *record* is the signed description of one version, and its *root* is the hash of the content. We *list* a
-name if we have published it, and it has not been withdrawn or expired. A machine is *drained* before it is
-shut down: it hands over the data that only it has.
 """
 
 from collections.abc import Iterable
@@ -62,9 +58,7 @@ class CopyDetector:
     """Judges the files of one `share:` entry."""
 
     def __init__(self, kind: str, core: PeerCore, now: float) -> None:
-        self.remembered: dict[
-            str, DetectedCopy
-        ] = {}  # also those that are gone: their disk may only be unmounted
+        self.remembered: dict[str, DetectedCopy] = {}  # also missing ones: their disk may only be unmounted
         self.lost: dict[str, float] = {}  # the copies whose version is lost, and since when
         self._kind = kind
         self._node = core.name
@@ -240,8 +234,8 @@ class NamedCopies(CopyDetector):
         return not any(self._carried_by(version) or self._was_ended(version) for version in versions)
 
     def is_rejected(self, versions: Iterable[Record]) -> bool:
-        ends = {self._unlisted_reason(version) for version in versions}
-        return Unlisted.WITHDRAWN in ends and Unlisted.NO not in ends
+        reasons = {self._unlisted_reason(version) for version in versions}
+        return Unlisted.WITHDRAWN in reasons and Unlisted.NO not in reasons
 
     def _may_return(self, name: str) -> bool:
         equal = self.equal_to(name, self.remembered[name].root)

@@ -1,10 +1,8 @@
 """Decide which files of a shared folder are finished before their settle time. Mirrors do not use this.
 
-Normally a file *settles*: it is published once it has been unchanged for the *settle time*.
-
-A zip or safetensors file shows by itself that it is whole, so it can be sent as soon as it is closed. But
-the settle time also keeps the files of one save together, and hides those that exist only for a moment. So a
-whole file still settles if
+Normally a file is published once it has settled (`settling.py`). A zip or safetensors file shows by itself
+that it is whole, so it can be sent as soon as it is closed. But the settle time also keeps the files of one
+save together, and hides those that exist only for a moment. So a whole file still settles if
 
 - its name looks temporary, or is that of a shard;
 - it was there at startup, when files are published in the order of their times;
@@ -15,9 +13,6 @@ whole file still settles if
   to, or followed by a file that has to settle.
 
 A wrong guess publishes a valid file too soon. Its next version, or its new name, replaces it as usual.
-
-A *pattern* is a path with its numbers and ids masked, such as `step-#.pt`. A file is *marked* if its writer
-has shown that it is final, for example by renaming it into place.
 """
 
 import re
@@ -84,7 +79,7 @@ def is_log(file: str) -> bool:
     return _LOG.search(file) is not None
 
 
-def _is_bystander(name: str) -> bool:
+def _is_unrelated(name: str) -> bool:
     """Return whether no reader needs this file together with a model. A pointer should come later."""
     file = basename(name)
     return _FINAL.fullmatch(file) is None and (file.startswith("latest") or is_log(file))
@@ -116,7 +111,7 @@ class EarlyFinish:
         """
         if not self._trials and not any(change.is_whole for change in changes.values()):
             return set()
-        changes = {name: change for name, change in changes.items() if not _is_bystander(name)}
+        changes = {name: change for name, change in changes.items() if not _is_unrelated(name)}
         self._judge_trials(found, changes, now)
         for name, change in changes.items():
             if change.is_whole:
@@ -149,7 +144,7 @@ class EarlyFinish:
             return any(self._has_version(other) and pattern_of(other) == series for other in folder)
         # Another large file beside it may be saved next.
         large = (other for other in folder if 2 * folder[other].size >= folder[name].size)
-        return all(other == name or _is_bystander(other) for other in large)
+        return all(other == name or _is_unrelated(other) for other in large)
 
     def _judge_trials(
         self, found: Mapping[str, Signature], changes: Mapping[str, Change], now: float

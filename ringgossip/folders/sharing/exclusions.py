@@ -1,7 +1,7 @@
 """What `exclude:` means for the files inside a checkpoint folder.
 
 A mirror publishes `checkpoint-500/` as one version, which has all its files. To keep the optimizer state on
-the trainer, a user excludes `checkpoint-*/optimizer.pt`. That pattern *names* the folder, whose files then
+the trainer, a user excludes `checkpoint-*/optimizer.pt`. That pattern names the folder, whose files then
 travel singly, without the excluded ones.
 
 A pattern such as `*.log` or `*/wandb` names no folder. Its user may mean only the files beside the

@@ -1,14 +1,12 @@
 """Decide which subfolders of a shared folder are published as a whole, and which of those are unfinished.
 
 A trainer saves several files into `checkpoint-100/`. Readers need all of them, so the folder is published as
-*one version*. But a folder that has stopped changing need not be whole: the trainer may have died while it
+one version. But a folder that has stopped changing need not be whole: the trainer may have died while it
 saved, overwrote or deleted the folder.
 
 The best evidence is the *last file*, which a framework writes to complete a checkpoint. For the Hugging Face
 Trainer, `last_file("checkpoint-100/")` is `trainer_state.json`. It is "" for a known layout without such a
-file, and None for a folder that is not named like a checkpoint.
-
-Some rules apply only to a *mirror*: a shared folder whose deletions other machines follow too.
+file, and None for a folder that is not named like a checkpoint. Some rules apply only to a mirror.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -92,16 +90,11 @@ class Completion:
         self._share = share
         self._listed = listed
         self._has_ended = has_ended
-        # `checkpoint-100/` is *step* (100,) of the *series* `checkpoint-`. By series, the lowest step that
-        # had its last file:
+        # By series (`checkpoint-`), the numbers (100,) of the lowest step that had its last file:
         self._first: dict[str, tuple[int, ...]] = {}  # in any scan since startup
         self._first_before_start: dict[str, tuple[int, ...]] = {}  # in the versions published before startup
-        self._previous: dict[
-            str, ScannedFolder
-        ] = {}  # the state in which each folder was last scanned or queued
-        self._published: dict[
-            str, ScannedFolder
-        ] = {}  # the state that was last published, refused or delivered
+        self._previous: dict[str, ScannedFolder] = {}  # each folder as it was last scanned or queued
+        self._published: dict[str, ScannedFolder] = {}  # as it was last published, refused or delivered
 
     def restore(self, published: Iterable[str]) -> None:
         """At startup, learn from our `published` folders which series have a last file.

@@ -1,8 +1,8 @@
 """Decide how often a shared database is read for a new version.
 
-A snapshot is cheap if the peer has *followed* which pages changed, and reads only those. Otherwise it takes a
+A snapshot is cheap if the peer has followed which pages changed, and reads only those. Otherwise it takes a
 *pass* over the whole file. A database that changes all the time would keep the disk busy with passes, so each
-pass incurs a *cooldown* of nine times its duration.
+pass incurs a cooldown of nine times its duration.
 
 Part of a cooldown can be deferred, so that a brief stall of the disk does not delay new rows for ten times
 its length. A pass of 2 s incurs 18 s: the next pass may start after about 3 s, and the other 15 s stay owed.

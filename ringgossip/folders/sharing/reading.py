@@ -18,11 +18,10 @@ class Reading(NamedTuple):
     guarded: bool = False
     finished: tuple[int, int] | None = None  # (size, mtime) at which a scan judged it finished, if one did
     thorough: bool = False  # Hash the whole file, instead of trusting sampled chunks or file times.
-    # Whether the store may read a whole database (a *pass*). If not, it reads only the changed pages, and
-    # raises `PassNotDue` if it does not know which those are.
+    # Whether the store may read a whole database. If not, it reads only the changed pages, and raises
+    # `PassNotDue` if it does not know which those are.
     may_pass: bool = True
-    # If set, read this path instead: the new place of a moved file of self-play games, or the copy that
-    # `ringgossip commit` has made.
+    # If set, read this path instead: where a file of games was moved to, or the copy that `commit` has made.
     moved_to: str = ""
     stray_wal: str = ""  # If a database was renamed without its WAL: the path at which to read that WAL.
     # Copy a growing log up to its current length, even in a kind such as `models` that refuses growing files.

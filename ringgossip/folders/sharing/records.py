@@ -1,15 +1,9 @@
 """Compare the files of one shared folder with the versions that the cluster already has.
 
-A scan finds `best.pt`, but cannot see whether the file is new, is published already, or is a *leftover*: a
-file that was there at startup and is older than the current version of its name. The cluster's catalog shows
-that. It has a *record* of each version: a signed description, with the hash of the content (`root`), the
-node that published it (`origin`, its author), and times and flags (`attrs`).
+A scan finds `best.pt`, but cannot see whether the file is new, is published already, or is a leftover. The
+catalog shows that, so this module compares its records with the results of the scans, in `settling.seen`.
 
-A name is *listed* in the catalog until it *ends*, by a withdrawal or by expiry. A name with a final slash,
-such as `step-100/`, is a folder that is published as one version.
-
-The results of the scans are in `settling.seen`. It has each file's `signature` (size, times and inode), and
-as `done` the signature with which the file was last published or refused.
+A name with a final slash, such as `step-100/`, is a folder that is published as one version.
 """
 
 from collections import Counter
@@ -56,7 +50,7 @@ class ShareRecords:
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
         self._retried: dict[str, Record] = {}  # by file: the version for which `accept_overrides` retried it
-        self._last_models: dict[str, Record] = {}  # by pattern: a path with numbers masked, as in `step-#.pt`
+        self._last_models: dict[str, Record] = {}  # by pattern
         self._own_folders: set[str] = set()  # subfolders published from this folder, also before startup
         self._mtimes: dict[str, int] = {}  # of each model that the folder has had since startup
 
@@ -126,9 +120,9 @@ class ShareRecords:
     def accept_overrides(self, settling: Settling) -> None:
         """Stop withholding the files that the user has since sent with `publish`.
 
-        A file that was only held back is marked as done. A *truncated save*, which was refused as the remains
-        of an interrupted save, is tried again, once for each such version. That compares its content: after a
-        power failure, a file of zeros may have the same mtime as the intact version.
+        A file that was only held back is marked as done. One that was refused as the remains of an
+        interrupted save is tried again, once for each such version. That compares its content: after a power
+        failure, a file of zeros may have the same mtime as the intact version.
         """
         # Files that were refused, were saved with a truncated one, or belong to an unfinished save.
         for name in (*settling.refused, *settling.held, *settling.unfinished):
@@ -209,22 +203,20 @@ class ShareRecords:
     def must_merge(self, folder: str, now: float) -> bool:
         """Return whether a folder that we list as one version is only our part of a checkpoint.
 
-        We publish `step-100/` with `rank0.pt`, and another node (a *rival*) publishes it with `rank1.pt`.
-        Readers would get only one of the two, so both nodes must send their files singly. A withdrawn rival
-        matters too, because that node may have noticed first. A version that is pinned, or offloaded (handed
-        to other nodes, to be deleted here), stays as it is.
+        We publish `step-100/` with `rank0.pt`, and another node publishes it with `rank1.pt`. Readers would
+        get only one of the two, so both nodes must send their files singly. A withdrawn version of that node
+        matters too, because it may have noticed first. A version that is pinned or offloaded stays as it is.
         """
         ours = self.listed(folder)
         if ours is None or ours.attrs.pinned or ours.attrs.offloaded:
             return False
-        rivals = (
-            rival for rival in self._query.by_precedence(ours.kind, folder) if rival.origin != ours.origin
-        )
+        versions = self._query.by_precedence(ours.kind, folder)
+        of_other_authors = (version for version in versions if version.origin != ours.origin)
         return any(
-            must_merge(ours, rival, self.counting(folder))
-            for rival in rivals
-            if rival.withdrawn
-            or (self._query.is_living(rival.origin, now) and not self._query.unlisted(rival))
+            must_merge(ours, theirs, self.counting(folder))
+            for theirs in of_other_authors
+            if theirs.withdrawn
+            or (self._query.is_living(theirs.origin, now) and not self._query.unlisted(theirs))
         )
 
     def whole_folders(self) -> set[str]:

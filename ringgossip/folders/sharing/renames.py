@@ -1,11 +1,10 @@
 """Detect renames inside a shared folder by comparing one scan with the next.
 
 After `mv new.pt best.pt`, the peer publishes `best.pt` and should withdraw `new.pt`. After `rm new.pt`, it
-must withdraw nothing. A rename keeps a file's size, mtime and inode, which together are its *identity*. So a
-published name was renamed if it disappears while another name appears with the same identity.
+must withdraw nothing. A rename keeps a file's size, mtime and inode. So a published name was renamed if it
+disappears while another name appears with the same three.
 
-A file of self-play games (a database or JSON Lines) is written until just before its rename, so its size and
-mtime differ between the scans. For those files, see `successors.py`.
+A file of games is written until just before its rename, so its size and mtime differ: see `successors.py`.
 """
 
 from collections.abc import Collection, Mapping

@@ -6,19 +6,17 @@ it, which catches a writer that was merely slow. Some files need not settle:
 
 - A file that its writer has *marked* as final, as by renaming it into place, is finished at the second scan.
 - A whole zip or safetensors file is usually finished at once: see `early.py`.
-- A database, or any file of self-play *games*, is never finished. It is published whenever it or its WAL has
-  changed, as often as its `SnapshotPacer` allows.
+- A database, or any file of games, is never finished. It is published whenever it or its WAL has changed, as
+  often as its `SnapshotPacer` allows.
 - With `kind: files`, an unfinished file is offered to the store, which takes it if it is a database or has
   only grown, like `train.log`.
 
 The store may check a growing or open file only by sampled chunks or file times, and so miss a change. The
 file is then *in doubt*: it is hashed again when it stops changing, and when its writer closes it.
 
-Before a shutdown, a *drain* hands the node's data to other nodes. It *flushes* each folder: changed files
-then wait for neither a pacer nor a retry delay.
+A drain flushes each folder: changed files then wait for neither a pacer nor a retry delay.
 
-In a *mirror*, a folder whose deletions other machines follow too, the files that a program writes together
-are one *save*. `mirror/saves.py` decides about those files instead.
+In a mirror, `mirror/saves.py` decides instead about the files that belong to a save.
 """
 
 import math
@@ -51,10 +49,7 @@ _MAX_EMPTY_PATTERNS = 4096
 
 
 class PointerTarget(NamedTuple):
-    """The file that a pointer file referred to when a scan first found the pointer in this state.
-
-    With `after: "step-*.pt"`, a *pointer* such as `latest.txt` refers to the newest match, its *target*.
-    """
+    """The target of a pointer when a scan first found the pointer in this state: its newest `after` match."""
 
     pointer: Signature
     path: str = ""  # of the target; empty if nothing matched
@@ -70,7 +65,7 @@ class Seen:
     since: float  # when this signature was first seen
     scans: int = 1  # how many regular scans in a row found this signature
     unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
-    done: Signature | None = None  # its signature when it was published or refused
+    done: Signature | None = None  # its signature when it was last published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
     refused: Signature | None = None  # the state that was last refused
     done_at: float = -math.inf  # when the last attempt began that set `done`
@@ -158,9 +153,7 @@ class ScanFindings:
     being_written: Collection[str] = ()  # the unpublished files that have a writer
     touched: Collection[str] = ()  # the published files whose new mtime is from a `touch`, not from a write
     written: Collection[str] = ()  # those that an event has just shown to be written
-    forms: Mapping[
-        str, Completeness
-    ] = {}  # for `early.py`: the formats of closed files that may not need to settle
+    forms: Mapping[str, Completeness] = {}  # for `early.py`: of closed files that may not need to settle
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
     may_be_logs: Collection[str] = ()  # They have no checkpoint's format.
@@ -214,7 +207,7 @@ class Settling:
         # Whether `early.py` applies. A mirror that sends whole saves has its own rules.
         self._finishes_singly = share.finishes_early and not share.sends_saves
         self._unsettled: list[str] = []  # the files that never settle, as of the last scan
-        # By pattern (a path with its numbers masked, as in `step-#.pt`): when an empty file was first tried.
+        # By pattern: when an empty file was first tried.
         self._first_empty: dict[str, float] = {}
         self._early = EarlyFinish(share.settle_seconds, lambda name: self.seen[name].done is not None)
 
@@ -337,10 +330,9 @@ class Settling:
     ) -> list[str]:
         """Process one scan, and return the names that are ready to publish.
 
-        If `gone` is None, `found` has every file. Otherwise the scan is *partial*: `found` has the changed
-        files and those of `to_examine`, `gone` has those that disappeared, and all others are unchanged and
-        cost nothing. An extra scan, between two regular polls, follows the last one too closely to serve as
-        the second scan of a marked file.
+        If `gone` is None, `found` has every file. Otherwise `found` has the changed files and those of
+        `to_examine`, `gone` has those that disappeared, and all others are unchanged and cost nothing. An
+        extra scan, between two regular polls, comes too soon to serve as the second scan of a marked file.
         """
         self._forget_gone(found, [name for name in self.seen if name not in found] if gone is None else gone)
         self._last_scan = now

@@ -1,8 +1,8 @@
-"""Decide which file of games stands for a name that has lost its own, so that no game is delivered twice.
+"""Detect renamed and rotated game files, so that no game is delivered twice.
 
 A program renames `games.db`, a user moves a run to another disk, logrotate copies and truncates, or a changed
-`share:` entry gives a file another name. Each time, the games of an old name get a second name: its
-*successor*. One rule covers all of these, for databases and for JSON Lines:
+`share:` entry gives a file another name. Each time, the games of an old name get a second name, which
+succeeds it. One rule covers all of these, for databases and for JSON Lines:
 
 | the successor is | the old name |
 |---|---|
@@ -11,10 +11,10 @@ A program renames `games.db`, a user moves a run to another disk, logrotate copi
 | another file that has all games of the last version, and is new | likewise |
 | not found, or cannot be compared | stays as it is |
 
-A file is *new* if it appeared at about the time at which the other went. Results of jobs are often equal, and
-one that has long been published says nothing about another that is deleted today. For the same reason, a
-file stands for at most one name of another file. A rename changes neither whether a file is new, nor which
-name it stands for. `node/sharing/renamed_games.py` carries this out.
+A file counts as new if it appeared at about the time at which the other went. Results of jobs are often
+equal, and one that has long been published says nothing about another that is deleted today. For the same
+reason, a file succeeds at most one name of another file. A rename changes neither whether a file is new, nor
+which name it succeeds. `node/sharing/renamed_games.py` carries this out.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -119,9 +119,9 @@ class _NewFile:
 
 
 class NewFiles:
-    """The files that have lately got their first version, and stand for no name yet.
+    """The files that have lately got their first version, and succeed no name yet.
 
-    They are filed under *fingerprints*, such as the hash of the first line, which a copy has in common with
+    They are filed under fingerprints, such as the hash of the first line, which a copy has in common with
     its original. So 10,000 moved files take 10,000 comparisons, and deleted ones take none.
     """
 
@@ -156,7 +156,7 @@ class NewFiles:
             self._by_fingerprint.setdefault(fingerprint, {})[name] = None
 
     def discard(self, name: str) -> None:
-        """Forget a file, as when it stands for a name now."""
+        """Forget a file, as when it has succeeded a name."""
         self.set_fingerprints(name, ())
         self._files.pop(name, None)
 

@@ -2,14 +2,9 @@
 
 The target is the newest match that is as old as the pointer. Another `share:` entry of the same folder
 publishes it, and the pointer waits for that. The program may delete the target, or save it again, while the
-pointer settles. So it is noted at once: an older checkpoint must not take its place.
+pointer settles. So it is noted at once, as a `PointerTarget`: an older checkpoint must not replace it.
 
-Each `Settling` has the scanned files of one entry. A `PointerTarget` is that early note of the target. A
-*marker* is an empty file, such as `DONE`.
-
-`seen[name]` has a file's `signature` (size, times and inode), `since` when it has had that, and as `done` the
-signature with which it was last published or refused. Its `content` is the name and hash that were published.
-It is `busy` while it is queued for publication, and `failed_check` if it has failed its format check.
+Each `Settling` has the scanned files of one entry, each as a `Seen`.
 """
 
 from collections.abc import Iterable
@@ -92,11 +87,8 @@ def _times(after: str, entries: list[Settling]) -> dict[str, int]:
             if fnmatchcase(path.removesuffix("/"), pattern):
                 # An empty `step-5.pt` is no marker, but a killed save. Its pointer must wait for it.
                 is_empty = is_marker_file(entry.share.kind, seen.signature.size)
-                times = (
-                    markers
-                    if is_empty and not (seen.failed_check or has_checkpoint_suffix(path))
-                    else checkpoints
-                )
+                is_marker = is_empty and not (seen.failed_check or has_checkpoint_suffix(path))
+                times = markers if is_marker else checkpoints
                 times[path] = entry.modified(path)
     return checkpoints or markers
 
@@ -109,8 +101,8 @@ def _search(after: str, pointer_target: PointerTarget, entries: list[Settling]) 
         return None, f"no match of `after: {after}` is as old as it"
     if pointer_target.path in times or pointer_target.content:
         # A checkpoint that was renamed into place after its pointer still wins.
-        rivals = {newest: times[newest], pointer_target.path: pointer_target.modified}
-        newest = newest_until(rivals, pointer_target.pointer.mtime) or newest
+        candidates = {newest: times[newest], pointer_target.path: pointer_target.modified}
+        newest = newest_until(candidates, pointer_target.pointer.mtime) or newest
     if newest not in times:
         # The noted target was published, and has been deleted since.
         return pointer_target.content, ""

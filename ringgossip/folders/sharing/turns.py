@@ -1,7 +1,7 @@
 """`dedupe`: hosts that start together take turns to publish their old files.
 
 A player and fifteen trainers have the same old jobs. If all start at once, each finds an empty catalog, and
-publishes every file. So a node says in its metadata that it is *judging* old files of a kind, and those
+publishes every file. So a node says in its metadata that it is judging old files of a kind, and those
 behind it in the order wait. They then find that their files are copies.
 
 Players go first, all at once, because their games are the originals. The other nodes follow in the order in

@@ -39,7 +39,7 @@ class ScriptedMirror:
         self._writes = 0
         self._files: dict[str, Signature] = {}
         self._open: set[str] = set()
-        self._cut: set[str] = set()
+        self._truncated: set[str] = set()
         self._author = Origin()
         self._records: dict[str, Record] = {}
         self._start()
@@ -78,7 +78,7 @@ class ScriptedMirror:
             size = 1 if how == "~" else _SIZE
         self._files[name] = Signature(size, time, time, old.inode)
         (self._open.add if how == "~" else self._open.discard)(name)
-        (self._cut.add if how == "!" else self._cut.discard)(name)
+        (self._truncated.add if how == "!" else self._truncated.discard)(name)
 
     def _start(self) -> None:
         self._is_running = True
@@ -101,14 +101,14 @@ class ScriptedMirror:
 
     def _publish(self, names: list[str]) -> None:
         """Like the publisher, sign all of a batch or nothing."""
-        is_whole = self._cut.isdisjoint(names)
+        is_whole = self._truncated.isdisjoint(names)
         partners = pack_save([SavedFile(name, b"root", _SIZE) for name in names])
         for name in names:
             seen = self._settling.seen[name]
-            seen.tried_at, seen.failed_check = self._now, name in self._cut
+            seen.tried_at, seen.failed_check = self._now, name in self._truncated
             if seen.failed_check:
                 seen.done = seen.signature
-                self._settling.refuse(name, seen.signature, "it is cut")
+                self._settling.refuse(name, seen.signature, "it is truncated")
             elif is_whole:
                 seen.done = seen.signature
                 self._settling.refused.pop(name, None)

@@ -23,17 +23,17 @@ WHEN_IT_LEAVES = {
     + "c d 8 [c d] " * 2
     + "a b 3 [a b] c d 3 [c d] c d 1 [c d]",
     "usual saves may be a second apart": PAIR + "a 0.25 [] b 1 [a b] " * 20,
-    "unknown ones are told apart by their rhythm": "a b 1 " * 3 + "[...] " + "a 0.25 [] b 1 [a b] " * 20,
+    "unknown ones are told apart by their pauses": "a b 1 " * 3 + "[...] " + "a 0.25 [] b 1 [a b] " * 20,
     "a save may take over a minute": SLOWLY + "b.pt 20 [...] " + SLOWLY + "[] b.pt 1 [a.pt b.pt]",
     "a file that is longer in each save is no log": "a b+ 8 [a b] " + "a b+ 1 [a b] 7 " * 5,
     "an open log goes along": "log~ 1 " * 10 + "[] a b " + "log~ 1 " * 6 + "[a b, log]",
 }
-CUT_FILES = {
+TRUNCATED_FILES = {
     "a truncated file holds its partner until both are saved again": PAIR + "a 1 b! 90 [] a b 1 [a b]",
-    "so does a cut rank": "rank0 rank1 8 [rank0 rank1] rank0 1 rank1! 90 [] rank0 rank1 1 [rank0 rank1]",
+    "so does a torn rank": "rank0 rank1 8 [rank0 rank1] rank0 1 rank1! 90 [] rank0 rank1 1 [rank0 rank1]",
     "also in a crash loop": PAIR + "a 1 b! 20 [] " * 3 + "a b 1 [a b]",
     "but not another job": "r0/m r1/m 8 [r0/m r1/m] c 8 [c] r1/m! 10 r0/m c 1 r1/m! 90 [c]",
-    "a file that is always cut holds only one save": "c! a b 10 [] c! a b 10 [a b]",
+    "a file that is always truncated holds only one save": "c! a b 10 [] c! a b 10 [a b]",
     "a truncated old step holds no whole save": "s1/a s1/b 8 [s1/a s1/b] s1/a! s2/a s2/b 8 [s2/a s2/b]",
     "a killed save right after a whole one stays": "a1 b1 8 [a1 b1] a2 b2 a3 b3! 90 [a2 b2]",
     "deleting the truncated file releases the rest": PAIR + "a b! 90 [] -b 8 [a]",
@@ -50,7 +50,7 @@ RESTARTS = {
     + "[] b.pt 1 [a.pt b.pt]",
     "a truncated file holds a partner from long before": PAIR + "STOP a 8 b! START 90 []",
 }
-SCRIPTS = WHEN_IT_LEAVES | CUT_FILES | RESTARTS
+SCRIPTS = WHEN_IT_LEAVES | TRUNCATED_FILES | RESTARTS
 
 
 @pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)

@@ -31,7 +31,7 @@ class Cluster:
     def __init__(self, script="", kind="games"):
         self.kind = kind
         self.versions, self.readers = [], []
-        self.newest, self.ends, self.surviving = {}, {}, {}
+        self.newest, self.unlisted_reasons, self.surviving = {}, {}, {}
         self.uploaded = set()
         self.is_cut_off = False
         for word in script.split():
@@ -69,7 +69,7 @@ class Cluster:
             case "forgotten":
                 del self.newest[last.key]
             case _:
-                self.ends[last] = Unlisted(word)
+                self.unlisted_reasons[last] = Unlisted(word)
 
     def publish_next(self, content=None, games=10, **fields):
         last = self.versions[-1]
@@ -90,7 +90,7 @@ class Cluster:
         return self.newest.get(key)
 
     def unlisted(self, record):
-        return self.ends.get(record, Unlisted.NO)
+        return self.unlisted_reasons.get(record, Unlisted.NO)
 
     def is_current_name(self, key):
         newest = self.record(key)
