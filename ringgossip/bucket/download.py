@@ -34,7 +34,7 @@ _PROBED_FILES: Final = 16  # of a folder. Lifecycle rules select by age and size
 class Content(Protocol):
     """The part of the local store that reads content. Both methods raise `StoreError`."""
 
-    def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]: ...
+    def pages(self, root: bytes, positions: Iterable[tuple[int, int]]) -> list[bytes]: ...
 
     def read_chunk(self, root: bytes, index: int) -> memoryview: ...
 
@@ -85,7 +85,7 @@ class Download:
     def _read_links(self, content: Content | None) -> list[Link]:
         """Return the base and then the patches, oldest first."""
         links = []
-        # A `ObjectFormat.SAME` version has the content of an older one, so it adds no data to read.
+        # An `ObjectFormat.SAME` version has the content of an older one, so it adds no data to read.
         needed = [stored for stored in self.chain if stored.form is not ObjectFormat.SAME]
         for link in prefetched(self._read_link, needed, self._index.threads):
             if content is not None and (local := _held(content, link.description.record)) is not None:
@@ -195,10 +195,8 @@ class Download:
         if self._content is not None:
             yield from ((index, self._content.read_chunk(manifest.root, index)) for index in inside)
         else:
-            chunk_spans = _chunk_spans(inside, max(1, PART_BYTES // step))
-            spans = [
-                (first * step, min(manifest.size, end * step) - first * step) for first, end in chunk_spans
-            ]
+            groups = _chunk_spans(inside, max(1, PART_BYTES // step))
+            spans = [(first * step, min(manifest.size, end * step) - first * step) for first, end in groups]
             ranges = (one for span in spans for one in self._file_ranges(base, *span))
             pieces = prefetched(self._get, ranges, _PARTS_AT_ONCE)
             for start, length in spans:
@@ -247,9 +245,8 @@ def require_present(index: Index, record: Record) -> list[int]:
     patch is read. The rest comes from listings: a chain of 10,000 patches takes about 20 requests.
     """
     backend, chain = index.backend, index.chain(entry_of(record))
-    patches = {
-        layout.patch_key(record.key, one): one for one in reversed(chain) if one.form is ObjectFormat.PATCH
-    }
+    oldest_first = (one for one in reversed(chain) if one.form is ObjectFormat.PATCH)
+    patches = {layout.patch_key(record.key, patch): patch for patch in oldest_first}
     try:
         base = index.read(chain[-1])[0].record
         sizes = {layout.file_key(base): base.size}

@@ -37,7 +37,7 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object
 _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are read.
-_MEMBER_LIFE: Final = 3 * 86400.0  # Writers renew theirs daily, so a much older one is of a dead node.
+_MEMBER_LIFETIME: Final = 3 * 86400.0  # Writers renew theirs daily, so a much older one is of a dead node.
 _MAX_HISTORY: Final = 32  # older versions of a file that `describe` reads
 _NEARBY: Final = 4  # versions read on each side of a save that is older than those
 _MAX_SKIPPED: Final = 100_000
@@ -161,7 +161,7 @@ class Index:
 
     def _read_members(self, listed: list[Listed]) -> tuple[tuple[bytes, bytes], ...]:
         newest = sorted(listed, key=lambda one: -one.modified)[:_MAX_MEMBERS]
-        newest = [one for one in newest if one.modified > newest[0].modified - _MEMBER_LIFE]
+        newest = [one for one in newest if one.modified > newest[0].modified - _MEMBER_LIFETIME]
         new = [one for one in newest if one not in self._members]
         read = map(layout.unpack_member, prefetched(self._read_small, new, self.threads))
         known = self._members | dict(zip(new, read))
@@ -185,11 +185,9 @@ class Index:
 
     def versions(self, key_hash: bytes, up_to: int | None = None) -> Iterator[RecordObject]:
         """Yield an artifact's usable record objects, newest first; with `up_to`, from that sequence on."""
-        after = (
-            ""
-            if up_to is None
-            else RecordObject(key_hash, up_to, b"", ObjectFormat.FILE).key.partition("-")[0]
-        )
+        after = ""
+        if up_to is not None:
+            after = RecordObject(key_hash, up_to, b"", ObjectFormat.FILE).key.partition("-")[0]
         return filter(None, map(self._usable, listing(self.backend, layout.records_of(key_hash), after)))
 
     def marked(self, key_hash: bytes) -> list[int]:
@@ -226,9 +224,8 @@ class Index:
             data = bytes(self.backend.get(stored.key, 0, layout.MAX_DESCRIPTION))
             description, start = layout.unpack_description(data)
             record = description.record
-            if entry_of(record) != stored.entry or record.withdrawn != (
-                stored.form is ObjectFormat.WITHDRAWN
-            ):
+            is_withdrawal = stored.form is ObjectFormat.WITHDRAWN
+            if entry_of(record) != stored.entry or record.withdrawn != is_withdrawal:
                 raise PeerMisbehaved("it holds the record of another version")
             if (problem := self._verify(record, description.certificate)) is not None:
                 raise PeerMisbehaved(problem)

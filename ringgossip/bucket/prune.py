@@ -64,9 +64,8 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
 def _delete_unfinished(index: Index, record: Record) -> None:
     """Delete the files of a version, unless a record object has completed it after all."""
     backend = index.backend
-    versions = (
-        RecordObject.parse(listed.key) for listed in listing(backend, layout.records_of(record.key.hash))
-    )
+    objects = listing(backend, layout.records_of(record.key.hash))
+    versions = (RecordObject.parse(listed.key) for listed in objects)
     if not any(stored.sequence == record.sequence for stored in filter(None, versions)):
         files = [listed.key for listed in listing(backend, layout.files_of(record))]
         list(prefetched(backend.delete, files, index.threads))

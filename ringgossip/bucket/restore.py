@@ -29,7 +29,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-MAX_RUN = 16 * 2**20
+MAX_SPAN = 16 * 2**20
 SQLITE = b"SQLite format 3\0"
 MAX_CHECKED = 256 * 2**20  # `publish` does not check the pages of a larger database.
 # Findings that are about a row's values, not about a damaged page. `publish` accepts such a database.
@@ -83,7 +83,7 @@ def apply(patch: Path, database: Path) -> None:
             raise ValueError("it is not a patch")
         while header := changes.read(12):
             offset, length = struct.unpack(">QI", header)
-            if offset + length > size or length > MAX_RUN:
+            if offset + length > size or length > MAX_SPAN:
                 raise ValueError("a page is outside the file")
             file.seek(offset)
             file.write(changes.read(length))

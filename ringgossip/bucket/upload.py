@@ -188,11 +188,9 @@ class Uploader:
         elif tip is not None and entry_of(tip.record) == job.previous and now < tip.checked_at + _RECHECK:
             return tip, ""
         stored = stored_tip(index, job)
-        if (
-            stored is None
-            or stored.form is ObjectFormat.WITHDRAWN
-            or not (is_live or stored.root == record.root)
-        ):
+        if stored is None or stored.form is ObjectFormat.WITHDRAWN:
+            return None, ""
+        if not is_live and stored.root != record.root:
             return None, ""
         tip = None
         try:
@@ -232,15 +230,12 @@ class Uploader:
                             return None
                 size = file.tell()
                 file.seek(0)
-                key = layout.patch_key(
-                    record.key,
-                    RecordObject(b"", record.sequence, record.root, ObjectFormat.PATCH, short(parent.root)),
-                )
+                parent_id = short(parent.root)
+                patch = RecordObject(b"", record.sequence, record.root, ObjectFormat.PATCH, parent_id)
+                key = layout.patch_key(record.key, patch)
                 self._index.backend.put(key, iter(partial(file.read, _PIECE), b""), size)
             changes = b"".join(at.to_bytes(4, "big") + manifest.chunk_hash(at) for at in changed)
-            self._index.write(
-                description._replace(patch_bytes=size), ObjectFormat.PATCH, short(parent.root), changes
-            )
+            self._index.write(description._replace(patch_bytes=size), ObjectFormat.PATCH, parent_id, changes)
             for at, new in zip(changed, digests):
                 cache.put(at, manifest.chunk_hash(at), new)
             if cached is None:
@@ -295,7 +290,7 @@ class Uploader:
         listing = read_listing(packed, record.size, record.chunk_size)
         files = [
             (layout.file_key(record, entry.path), entry.size, ranges)
-            for entry, ranges in zip(listing.entries, listing.places())
+            for entry, ranges in zip(listing.entries, listing.entry_ranges())
             if entry.is_file
         ]
         for key, _, _ in files:

@@ -99,9 +99,8 @@ class Worker:
         except OperationFailed as error:
             return Failed(FailureSource.LOCAL, str(error))
         except OSError as error:
-            return Failed(
-                FailureSource.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}"
-            )
+            why = os.strerror(error.errno or 0)
+            return Failed(FailureSource.LOCAL, f"{self._folder} cannot be used: {why}")
 
     def _run(self, job: Job, copied: Callable[[int], None], throttle: Throttle) -> Result:
         match job:

@@ -16,7 +16,7 @@ from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PEER_ID_BYTES, PeerId
 
-# A stored summary is `_NUMBERS` and then its `Group`: signer, end, may_hide, and the name of the catalog set.
+# A stored summary is `_NUMBERS` and then its `Group`: signer, reason, may_hide, and its catalog set.
 _NUMBERS: Final = struct.Struct(">QQQQ8sI")  # the fields of `ArchiveSummary` from `sequence` to `tag`
 _ROW: Final = struct.Struct(f">{HASH_BYTES}sQQQQ8sII")  # in memory: key hash, `_NUMBERS`, index of the group
 _CACHED: Final = 4096  # records that stay decoded after a read; about 6 MB
@@ -56,7 +56,7 @@ class Group(NamedTuple):
     kind: str
     origin: str
     signer: PeerId
-    end: ArchiveReason
+    reason: ArchiveReason
     may_hide: bool  # `Catalog.hides_older` may be true of them
 
 
@@ -80,10 +80,10 @@ class ArchiveSummary(NamedTuple):
     @property
     def withdrawn(self) -> bool:
         """Whether the record is a withdrawal, by a user or by a rule."""
-        return self.group.end <= ArchiveReason.COUNTED_OUT
+        return self.group.reason <= ArchiveReason.COUNTED_OUT
 
 
-def entry_for(record: Record, set_: str, end: ArchiveReason) -> ArchiveEntry:
+def entry_for(record: Record, set_: str, reason: ArchiveReason) -> ArchiveEntry:
     """Return what to store in order to archive a record."""
     may_hide = bool(record.series) or (record.withdrawn and record.attrs.renamed)
     numbers = _NUMBERS.pack(
@@ -94,7 +94,7 @@ def entry_for(record: Record, set_: str, end: ArchiveReason) -> ArchiveEntry:
         record.root[:8],
         _tag(record.kind, record.name),
     )
-    group = record.signer + bytes((end, may_hide)) + set_.encode()
+    group = record.signer + bytes((reason, may_hide)) + set_.encode()
     return ArchiveEntry(record.key.hash, record.hash, numbers + group)
 
 
@@ -143,7 +143,7 @@ class Archive:
                 named = names[tag >> 16] = array("Q")
             named.append(tag << 32 | index)
             counts[index] += 1
-            if expires_at > self.latest_expiry and group.end is ArchiveReason.AGED:
+            if expires_at > self.latest_expiry and group.reason is ArchiveReason.AGED:
                 self.latest_expiry = expires_at
             if (run := added.get(group.set)) is None:
                 run = added[group.set] = bytearray()
@@ -152,14 +152,14 @@ class Archive:
 
     def _new_group(self, stored: bytes) -> int | None:
         try:
-            end, may_hide = ArchiveReason(stored[PEER_ID_BYTES]), bool(stored[PEER_ID_BYTES + 1])
+            reason, may_hide = ArchiveReason(stored[PEER_ID_BYTES]), bool(stored[PEER_ID_BYTES + 1])
             signer, set_ = PeerId(stored[:PEER_ID_BYTES]), stored[PEER_ID_BYTES + 2 :].decode()
         except (IndexError, ValueError):
             return None  # The row is damaged. Peers send its record again.
         if (origin := self._origin_of(signer, set_)) is None:
             return None
         self._indices[stored] = len(self._groups)
-        self._groups.append(Group(set_, set_.rpartition("/")[2], origin, signer, end, may_hide))
+        self._groups.append(Group(set_, set_.rpartition("/")[2], origin, signer, reason, may_hide))
         self._counts.append(0)
         return len(self._groups) - 1
 

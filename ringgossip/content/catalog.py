@@ -13,7 +13,7 @@ certificates ever offered to it. Otherwise two catalogs might never converge.
    200,000", this set is independent of arrival order, so two catalogs that exchange their records converge.
    An honest origin checks `room_for` before it publishes and never exceeds the limit.
 
-An artifact is *unlisted* if its newest record is a withdrawal, has expired, was signed with a retired
+An artifact is unlisted if its newest record is a withdrawal, has expired, was signed with a retired
 certificate, or is outside the author's publishing rights. Its record stays in the catalog, so that catalogs
 agree. `unlisted` depends only on the records, their certificates and the authority's retirement orders, which
 are replicated with the certificates. The one exception is expiry by age, which depends on `expired_until`,
@@ -59,14 +59,7 @@ from ringgossip.content.record import (
     signer_problem,
 )
 from ringgossip.content.roots import RootIndex
-from ringgossip.content.sets import (
-    JOINED,
-    JSONL_GAMES,
-    NDJSON_GAMES,
-    Sets,
-    folders_of,
-    kind_of,
-)
+from ringgossip.content.sets import JOINED, JSONL_GAMES, NDJSON_GAMES, Sets, folders_of, kind_of
 from ringgossip.content.steps import Steps
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import allows
@@ -272,16 +265,12 @@ class Catalog:
         if self._certificates.may_unlist and (signer := self._certificates.get(record.signer)):
             if signer.may is not None and not allows(signer.may, record.kind, record.name):
                 return Unlisted.NOT_PERMITTED
-            if (
-                self._certificates.order_against(signer)
-                and self._own_unlisted_reason(record) is not Unlisted.EXPIRED
-            ):
+            order = self._certificates.order_against(signer)
+            if order and self._own_unlisted_reason(record) is not Unlisted.EXPIRED:
                 return Unlisted.RETIRED
-        return (
-            self._own_unlisted_reason(record)
-            if record.withdrawn or record.expires_at or record.series
-            else Unlisted.NO
-        )
+        if record.withdrawn or record.expires_at or record.series:
+            return self._own_unlisted_reason(record)
+        return Unlisted.NO
 
     def is_permitted(self, record: Record) -> bool:
         """Return whether an admitted record is within its signer's rights."""
@@ -320,7 +309,7 @@ class Catalog:
 
     def may_hide_others(self, authors: Set[str]) -> bool:
         """Return whether a cutoff or an archived rename of these nodes may hide another's version."""
-        withdrawn = (group for group, _ in self.archive.counts() if group.end is ArchiveReason.WITHDRAWN)
+        withdrawn = (group for group, _ in self.archive.counts() if group.reason is ArchiveReason.WITHDRAWN)
         has_renames = any(group.origin in authors and not KINDS[group.kind].live for group in withdrawn)
         return has_renames or self.cutoffs.is_any_by(authors)
 
@@ -336,8 +325,8 @@ class Catalog:
         """Return whether a mirror has ended an artifact, and not its user or a rule of `retention:`."""
         if self.unlisted(newest) is not Unlisted.EXPIRED:
             return False
-        end = self.record_governing_history(newest)
-        return (end.withdrawn or end is not newest) and bool(end.attrs.undoable or end.attrs.history_from)
+        last = self.record_governing_history(newest)
+        return (last.withdrawn or last is not newest) and bool(last.attrs.undoable or last.attrs.history_from)
 
     def record_governing_history(self, newest: Record) -> Record:
         """Return the record that governs an artifact's history: the newest, or another trainer's cutoff."""
@@ -499,14 +488,14 @@ class Catalog:
         if attrs.cutoff or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
             return None
         if record.withdrawn:
-            end = ArchiveReason.COUNTED_OUT if attrs.expired else ArchiveReason.WITHDRAWN
+            reason = ArchiveReason.COUNTED_OUT if attrs.expired else ArchiveReason.WITHDRAWN
         elif 0 < record.expires_at <= self.expired_until:
-            end = ArchiveReason.AGED
+            reason = ArchiveReason.AGED
         elif code is Unlisted.RETIRED:
-            end = ArchiveReason.RETIRED
+            reason = ArchiveReason.RETIRED
         else:
             return None
-        return entry_for(record, self.set_of(record), end)
+        return entry_for(record, self.set_of(record), reason)
 
     def move_to_archive(self, record: Record) -> None:
         """Drop a record from memory after its entry was stored, unless it must stay by now."""
@@ -523,7 +512,7 @@ class Catalog:
             self._counts[group.origin] = self._counts.get(group.origin, 0) + count
         # A crash may have lost the order that retired them.
         for one in self.archive.select(
-            lambda it: it.end is ArchiveReason.RETIRED and not self._certificates.is_retired(it.signer)
+            lambda it: it.reason is ArchiveReason.RETIRED and not self._certificates.is_retired(it.signer)
         ):
             self.recall(one.key_hash)
 
@@ -531,7 +520,7 @@ class Catalog:
         """Set `expired_until`, also to an earlier time: archived records that expire later come back."""
         self.expired_until = expired_until
         if expired_until < self.archive.latest_expiry:
-            for one in self.archive.select(lambda group: group.end is ArchiveReason.AGED):
+            for one in self.archive.select(lambda group: group.reason is ArchiveReason.AGED):
                 if one.expires_at > expired_until:
                     self.recall(one.key_hash)
             self.archive.latest_expiry = expired_until
@@ -544,7 +533,9 @@ class Catalog:
 
     def has_expired(self, summary: ArchiveSummary) -> bool:
         """Return whether an archived record has expired by age or by its author's count."""
-        return summary.group.end is ArchiveReason.COUNTED_OUT or 0 < summary.expires_at <= self.expired_until
+        return (
+            summary.group.reason is ArchiveReason.COUNTED_OUT or 0 < summary.expires_at <= self.expired_until
+        )
 
     def archived_hash(self, key_hash: bytes) -> bytes | None:
         """Return the hash of an artifact's record if that is archived."""

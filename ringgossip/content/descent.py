@@ -1,14 +1,13 @@
 """Descent: whether a later version of an artifact has all that an earlier one had, judged by their records.
 
 Holders, the bucket and the collector all call `descent`. A later version replaces an earlier one only if the
-answer is `CONTINUES`. Otherwise the earlier one stays as a *predecessor*: until a comparison of the files
+answer is `CONTINUES`. Otherwise the earlier one stays as a predecessor: until a comparison of the files
 shows that it is redundant, or until the user ends it. `protocol/replicas/holdings/required_copies.py` has the
 other half of the rules that delete: how many copies must exist elsewhere before a node gives up its own.
 
 - A finished file, such as a model, is meant to be replaced by its next version, whatever that contains.
 - A log (the kind `files`) may be truncated by its own machine, but not by a restored or replaced one.
-- Games must never be lost. An *epoch* is the run of versions that continue one file; a file that is begun
-  again under its old name starts a new one.
+- Games must never be lost, also when their file is recreated under its old name, which starts a new epoch.
 - A version that has gained as many games as it lost continues the earlier one. `deleted_between` shows such a
   clean-up, and `has_deleted_games_of` whether a version that is kept already makes up for it.
 """

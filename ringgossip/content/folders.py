@@ -77,9 +77,9 @@ class Listing:
         self._starts: list[int] = []
         self._parts: list[Part] = []
         self.size = 0
-        self._place()
+        self._lay_out()
 
-    def _place(self) -> None:
+    def _lay_out(self) -> None:
         files = [(number, entry.size) for number, entry in enumerate(self.entries) if entry.size]
         whole = {number: size - size % self.chunk_size for number, size in files}
         large = [(number, size) for number, size in files if whole[number]]
@@ -122,7 +122,7 @@ class Listing:
                 offset, length = offset + count, length - count
             at += 1
 
-    def places(self) -> list[list[tuple[int, int]]]:
+    def entry_ranges(self) -> list[list[tuple[int, int]]]:
         """Return for each entry the (start, end) ranges of the stream that hold its bytes, in order."""
         found: list[list[tuple[int, int]]] = [[] for _ in self.entries]
         for start, part in zip(self._starts, self._parts, strict=True):

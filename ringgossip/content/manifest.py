@@ -259,7 +259,7 @@ class ManifestBuilder:
 
         Upper pages come first, because a page's children are known only after it was added.
         """
-        open_pages = ((place, hash_) for place, hash_ in self._wanted.items() if place not in asked)
+        open_pages = ((position, hash_) for position, hash_ in self._wanted.items() if position not in asked)
         return [PageId(level, index, hash_) for (level, index), hash_ in islice(open_pages, limit)]
 
     def add(self, level: int, index: int, data: bytes) -> bool:

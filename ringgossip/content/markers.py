@@ -1,4 +1,4 @@
-"""A *marker* is an empty file among models, such as `step-5.done`.
+"""Recognise markers, such as `step-5.done`.
 
 A program touches it after its checkpoint, so it is usually the newest file of its folder. But no job can
 resume from it. So whatever picks, counts or keeps the newest checkpoints must pass over markers.

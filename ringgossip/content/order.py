@@ -82,9 +82,8 @@ def position_at(time: int, name: str, seen_at: int = 0) -> Position:
 def position(record: Record) -> Position:
     """Return the sort key that puts the newest name of a series last. It begins with Unix milliseconds."""
     attrs = record.attrs
-    return position_at(
-        attrs.position or attrs.saved_at or attrs.published_at, record.name, attrs.published_at
-    )
+    milliseconds = attrs.position or attrs.saved_at or attrs.published_at
+    return position_at(milliseconds, record.name, attrs.published_at)
 
 
 def folders_above(name: str) -> list[str]:

@@ -1,8 +1,8 @@
 """Which files a checkpoint has, in a form that fits into its record.
 
-A *part* is a file's path without its numbers and ids, so all shards of a model are one part. A file with data
-in it adds a second part, which an empty file lacks. `VersionAttributes.parts` holds the sorted 16-bit hashes
-of the parts; of very many, only the lowest. Any node can thus compare two saves without having either.
+Here a *part* is the pattern of a file, so all shards of a model are one part. A file with data in it adds a
+second part, which an empty file lacks. `VersionAttributes.parts` holds the sorted 16-bit hashes of the parts;
+of very many, only the lowest. Any node can thus compare two saves without having either.
 
 Each further file of a pattern adds a part too, because ranks die on their own. Notes are no parts.
 """
@@ -86,11 +86,11 @@ def is_thinner(new: Record, old: Record) -> bool:
     return lacks_parts(new.attrs.parts, of=old.attrs.parts)
 
 
-def yields_to(parts: bytes, size: int, rival: Record) -> bool:
-    """Return whether a save is a remnant of `rival`. If each lacks something, the smaller one is."""
-    if not lacks_parts(parts, of=rival.attrs.parts):
+def yields_to(parts: bytes, size: int, other: Record) -> bool:
+    """Return whether a save is a remnant of `other`. If each lacks something, the smaller one is."""
+    if not lacks_parts(parts, of=other.attrs.parts):
         return False
-    return size < rival.size or not lacks_parts(rival.attrs.parts, of=parts)
+    return size < other.size or not lacks_parts(other.attrs.parts, of=parts)
 
 
 def _hashes(parts: bytes) -> set[bytes]:

@@ -127,7 +127,7 @@ class VersionAttributes(NamedTuple):
         preexisting: The source was already there when its shared folder was first scanned.
         anchor: Marks a routine version (`protocol/live_updates/`), and names the last one that was not.
 
-    Expiry and other ends:
+    Expiry and withdrawal:
         lifetime: Seconds from `published_at` until the artifact expires; 0: never.
         lifetime_from: `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown.
         pinned: The author exempts the artifact from expiry.
@@ -138,17 +138,17 @@ class VersionAttributes(NamedTuple):
 
     Series, such as `step-100` and `step-200`, which a `newest` rule counts:
         series: Identifies that rule: see `series_id`.
-        position: The place in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
+        position: Its position in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
         newest: With `authors: all`, the rule's N.
         cutoff, cutoff_count: End the older names of other authors too: see `content/cutoffs.py`.
 
     Earlier versions:
         versions: How many versions of the artifact each holder keeps.
         one_version: The publisher asked for one version, so no rule raises `versions`.
-        undoable: Holders keep what this version or end replaces: `protocol/replicas/history/undo_copies.py`.
-        history_from: Holders may keep the versions from this sequence on (`replicas/history/trash.py`); 0:
-        none.
-            Unlike `since`, it stays when a mirror ends the name. In a draft, any value but 0 requests that.
+        undoable: Holders keep what this version or tombstone replaces: `replicas/history/undo_copies.py`.
+        history_from: Holders may keep the versions from this sequence on (`replicas/history/trash.py`);
+            0: none. Unlike `since`, it stays when a mirror ends the name. In a draft, any value but 0
+            requests that.
         went_back_from, went_back_at: The version that an older file replaced, and when:
             `protocol/catalog/reverted_models.py`.
 
@@ -163,7 +163,7 @@ class VersionAttributes(NamedTuple):
         earlier_runs: Those two for the runs before, newest first.
 
     Saves of several files:
-        partners: The other files of its save; in an end, its successors: `content/saves.py`.
+        partners: The other files of its save; in a tombstone, its successors: `content/saves.py`.
         parts: The parts of a checkpoint folder that a scan found: `content/parts.py`.
         file_names: Like `parts`, but of the exact names, which tell the folders of two ranks apart.
         folder_length: In a withdrawal of 0.6.0: this many characters of the name are a folder whose files
@@ -214,7 +214,7 @@ class VersionAttributes(NamedTuple):
         return [(self.resumed_from, self.resumed_at), *_RUN.iter_unpack(self.earlier_runs)]
 
     def resumed(self, last: int) -> "VersionAttributes":
-        """Return the life of a run's first version, which follows the sequence `last`."""
+        """Return the attributes of a run's first version, which follows the sequence `last`."""
         runs = _RUN.pack(self.resumed_from, self.resumed_at) + self.earlier_runs if last else b""
         runs = runs[: _MAX_EARLIER_RUNS * _RUN.size]
         return self._replace(resumed_from=last, resumed_at=self.published_at, earlier_runs=runs)

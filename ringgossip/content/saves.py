@@ -1,11 +1,10 @@
 """How records state what was saved together, and which versions therefore make whole saves.
 
 Weights load beside the optimizer state of another step without any error. Only the author knows that two
-files belong together (`folders/mirror/saves.py`, `folders/commits.py`), so it states that in
-`VersionAttributes.partners`:
+files belong together (`folders/mirror/saves.py`, `folders/commits.py`), so it states that in `partners`:
 
 - A version names the other files of its save.
-- The end of a deleted name names the files that replace it.
+- A tombstone lists the files that replace the deleted one.
 
 A record has room for about a dozen. So each names the next file of its save, the last one names the first,
 and the rest of the room goes to the largest files, which arrive last. Following partners reaches them all.
@@ -81,7 +80,7 @@ def pack_save(files: Sequence[SavedFile], earlier: Sequence[SavedFile] = ()) -> 
 
 
 def pack_successors(name: str, files: Iterable[SavedFile]) -> bytes:
-    """Return `VersionAttributes.partners` for the end of a name that these files replace."""
+    """Return `VersionAttributes.partners` for the tombstone of a name that these files replace."""
     return _pack(name, _largest(files))
 
 
@@ -166,7 +165,7 @@ class WholeSaves:
     versions once, so make a new one when they may have changed.
 
     A partner that was published again since will do, because the user has then replaced it, or rolled it
-    back. So will the end of a partner, once its successors are there: a slow reader skips a deleted save.
+    back. So will a partner's tombstone, once its successors are there: a slow reader skips a deleted save.
     """
 
     def __init__(
@@ -231,5 +230,5 @@ def _is_ahead(record: Record, root: bytes, of_partner: Sequence[Record] | None) 
     best = of_partner[0]
     if best.root.startswith(root):
         return False
-    # The end of a name may follow a later save of its successor, so for an end any version of that will do.
+    # A tombstone may follow a later save of its successor, so any version of that will do for it.
     return not record.withdrawn and best.attrs.published_at <= record.attrs.published_at

@@ -1,6 +1,6 @@
 """The Merkle digests by which two catalogs are compared.
 
-Records and certificates are grouped into *sets*, each with its own Merkle digest. `root` covers the sets that
+Records and certificates are grouped into sets, each with its own Merkle digest. `root` covers the sets that
 every member has. The other sets are compared one by one (`added_root`), so that members with different kinds
 agree on the sets they share. These are: kinds added later; the certificates and built-in kinds of token nodes
 (`JOINED`); the folders of each kind (`folders_of`); and games in JSON Lines (`JSONL_GAMES`, `NDJSON_GAMES`).

@@ -1,10 +1,10 @@
 """Which folders several machines have saved, and which lack a machine: rule 7 of `mirror-rules.md`.
 
-Each rank of a job saves to its own disk, so each author states only its own *share* of a checkpoint
-(`saves.py`). No author can name the other shares, but the catalog shows them:
+Each rank of a job saves to its own disk, so each author states only its own part of a checkpoint
+(`saves.py`). No author can name the other parts, but the catalog shows them:
 
-- A *step* is a folder of mirrored models with a number or id in its name, such as `step-5/`.
-- It is *joint* if two authors each have a file in it that the other lacks. Two trainers that use the same
+- A folder of mirrored models counts as a step if it has a number or id in its name, such as `step-5/`.
+- It is joint if two authors each have a file in it that the other lacks. Two trainers that use the same
   names only overwrite each other.
 - It is *partial* if it has fewer files of some pattern than the job's step before it. It stops being so if
   the next step lacks those files too: then the job has become smaller. The user can also declare it whole.
@@ -155,10 +155,10 @@ class Steps:
         return [record for record in records if not self._catalog.unlisted(record)]
 
     def is_whole(self, record: Record, has: Callable[[Record], bool]) -> bool:
-        """Return whether a node or bucket `has` the shares of all machines in a file's step.
+        """Return whether a node or bucket `has` the parts of all machines in a file's step.
 
         `has` gets the newest record of each name. A slow node may still be working on a step that has ended.
-        The ends of files that it never got are soon archived, so that step is compared with a listed one.
+        Tombstones of files that it never got are soon archived, so that step is compared with a listed one.
         """
         step = self.of(record)
         if step is None:
@@ -239,10 +239,10 @@ def _shape(files: Iterable[Record]) -> Counter[str]:
 
 
 def _is_joint(files: Iterable[Record]) -> bool:
-    shares: dict[str, set[str]] = {}
+    parts: dict[str, set[str]] = {}
     for file in files:
-        shares.setdefault(file.origin, set()).add(file.name)
-    return any(first - second and second - first for first, second in combinations(shares.values(), 2))
+        parts.setdefault(file.origin, set()).add(file.name)
+    return any(first - second and second - first for first, second in combinations(parts.values(), 2))
 
 
 def _without_additions(files: list[Record]) -> set[Record]:

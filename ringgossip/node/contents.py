@@ -100,8 +100,8 @@ class Contents:
                 listing = store.listing(record)
                 if listing is None:
                     return {}
-                places = zip(listing.entries, listing.places(), strict=True)
-                return {entry.path: spans for entry, spans in places if entry.is_file}
+                ranges = zip(listing.entries, listing.entry_ranges(), strict=True)
+                return {entry.path: spans for entry, spans in ranges if entry.is_file}
 
             self._folder = record.root, await self._engine.pools.index.call(list_files)
         return self._folder[1]

@@ -125,16 +125,16 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-@pytest.mark.parametrize(("top", "place", "intact"), [("patches", 1, 2), ("records", 1, 2), ("files", 0, 0)])
+@pytest.mark.parametrize(("top", "index", "intact"), [("patches", 1, 2), ("records", 1, 2), ("files", 0, 0)])
 def test_damage_is_reported_and_the_newest_intact_version_is_used(
-    folder: Path, tmp_path: Path, damage: str, top: str, place: int, intact: int
+    folder: Path, tmp_path: Path, damage: str, top: str, index: int, intact: int
 ) -> None:
     writer, reader = pair(folder, tmp_path)
     data, versions = content(4 * CHUNK), {}
     for page in range(4):
         data = changed(data, 16 * page)
         versions[writer.publish(data)] = data
-    DAMAGE[damage](folder / writer.keys(top)[place])
+    DAMAGE[damage](folder / writer.keys(top)[index])
     failed = reader.fetch(writer.last)
     assert isinstance(failed, Failed) and failed.cause is FailureSource.OBJECT
     found = reader.newest(writer.last).records
@@ -265,9 +265,9 @@ def test_earlier_epoch_that_is_uploaded_late_is_found(folder: Path, tmp_path: Pa
     assert reader.fetch(earlier) == data
 
 
-@pytest.mark.parametrize(("top", "place"), [("patches", 1), ("records", 3)])
+@pytest.mark.parametrize(("top", "index"), [("patches", 1), ("records", 3)])
 def test_damaged_kept_version_gives_way_to_the_newest_intact_one_before(
-    folder: Path, tmp_path: Path, top: str, place: int
+    folder: Path, tmp_path: Path, top: str, index: int
 ) -> None:
     writer, reader = pair(folder, tmp_path)
     data, versions = content(4 * CHUNK), {}
@@ -275,7 +275,7 @@ def test_damaged_kept_version_gives_way_to_the_newest_intact_one_before(
         data = changed(data, page)
         versions[writer.publish(data)] = data
     newest = writer.publish(content(CHUNK, 9), metadata={"jsonl_epoch": 5})
-    (folder / writer.keys(top)[place]).unlink()  # of version 3
+    (folder / writer.keys(top)[index]).unlink()  # of version 3
     assert isinstance(reader.fetch(reader.newest(newest, history=True).records[1]), Failed)
     _, intact = reader.newest(newest, history=True).records
     assert intact.sequence == 2 and reader.fetch(intact) == versions[intact]
@@ -371,7 +371,7 @@ def test_refusal_of_the_script_stops_no_upload(
 def test_script_alone_restores_the_newest_intact_version(backend: Backend, tmp_path: Path) -> None:
     writer, _ = pair(backend, tmp_path)
     backend.put("restore.py", [b"older"], 5)
-    writer.worker.run(jobs.Announce(b"card", b"certificate", ()))
+    writer.worker.run(jobs.Announce(b"metadata", b"certificate", ()))
     path, copy = large_games(tmp_path / "games.db", 5), tmp_path / "copy"
     versions = [play(path) for _ in range(4)]
     for data in versions:

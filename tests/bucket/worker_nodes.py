@@ -49,8 +49,8 @@ class Node:
         (path := self._folder / f"{record.root.hex()}.db").write_bytes(self._content(record.root)[0])
         return path
 
-    def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]:
-        return [self._content(root)[1].page(*place) for place in places]
+    def pages(self, root: bytes, positions: Iterable[tuple[int, int]]) -> list[bytes]:
+        return [self._content(root)[1].page(*position) for position in positions]
 
     def read_chunk(self, root: bytes, index: int) -> memoryview:
         return memoryview(self._content(root)[0])[index * CHUNK : (index + 1) * CHUNK]

@@ -26,9 +26,9 @@ def words(length: int, seed: int = 0) -> bytes:
     return b" ".join(b"%d" % draw.getrandbits(40) for _ in range(length // 8))[:length]
 
 
-def changed(chunk: bytes, places: int, seed: int = 1) -> bytes:
+def changed(chunk: bytes, changes: int, seed: int = 1) -> bytes:
     draw, new = random.Random(seed), bytearray(chunk)
-    for _ in range(places):
+    for _ in range(changes):
         at = draw.randrange(len(new))
         new[at : at + 8] = draw.randbytes(8)[: len(new) - at]
     return bytes(new)
@@ -41,10 +41,10 @@ def changed(chunk: bytes, places: int, seed: int = 1) -> bytes:
     st.integers(0, 200),
 )
 def test_chunk_round_trips_with_any_delta_base(
-    draw: random.Random, length: int, base_length: int, places: int
+    draw: random.Random, length: int, base_length: int, changes: int
 ) -> None:
     before = words(max(length, base_length) + 8, draw.getrandbits(16))
-    chunk, base = changed(before[:length], places, draw.getrandbits(16)), memoryview(before[:base_length])
+    chunk, base = changed(before[:length], changes, draw.getrandbits(16)), memoryview(before[:base_length])
     for known in (None, base):
         frame = compress(memoryview(chunk), known)
         if frame is not None:
@@ -131,9 +131,9 @@ def test_a_frame_that_demands_a_large_window_is_refused() -> None:
 
 
 @given(st.randoms(use_true_random=False), st.integers(1, 30))
-def test_damage_never_yields_more_than_the_chunk(draw: random.Random, places: int) -> None:
+def test_damage_never_yields_more_than_the_chunk(draw: random.Random, changes: int) -> None:
     frame = bytearray(GOOD)
-    for _ in range(places):
+    for _ in range(changes):
         frame[draw.randrange(len(frame))] = draw.getrandbits(8)
     try:
         assert len(decompress(memoryview(frame), 64 * KIB)) == 64 * KIB

@@ -125,9 +125,9 @@ def test_wanted_omits_pages_already_requested() -> None:
 
 def reuse(builder: ManifestBuilder, older: Manifest) -> int:
     """Add the wanted pages that `older` has anywhere, as a download does; return how many were accepted."""
-    places = older.pages_by_hash()
-    found = [page for page in builder.wanted(100) if page.hash in places]
-    return sum(builder.add(page.level, page.index, older.page(*places[page.hash])) for page in found)
+    positions = older.pages_by_hash()
+    found = [page for page in builder.wanted(100) if page.hash in positions]
+    return sum(builder.add(page.level, page.index, older.page(*positions[page.hash])) for page in found)
 
 
 def test_only_pages_that_differ_from_an_older_version_are_fetched() -> None:
@@ -207,9 +207,9 @@ def test_changed_chunks_are_those_rewritten_and_those_appended(
 
 
 @given(st.sets(st.integers(0, 1100 * HASH_BYTES - 1), max_size=40))
-def test_hashes_that_differ_in_any_single_byte_are_changed(places: set[int]) -> None:
+def test_hashes_that_differ_in_any_single_byte_are_changed(positions: set[int]) -> None:
     base = bytes(1100 * HASH_BYTES)
     hashes = bytearray(base)
-    for place in places:
-        hashes[place] = 1
-    assert changed_chunks(bytes(hashes), base) == sorted({place // HASH_BYTES for place in places})
+    for position in positions:
+        hashes[position] = 1
+    assert changed_chunks(bytes(hashes), base) == sorted({position // HASH_BYTES for position in positions})

@@ -59,7 +59,7 @@ CASES = {
     "the job moves to one machine": (HALF + "a:s2/rank1", ""),
     "it gets more ranks": (HALF + "a:s2/rank1 b:s2/rank2", ""),
     "it has become smaller": (HALF + "30 a:s3/model a:s3/rank0", ""),
-    "it has skipped one share": (HALF + "30 a:s3/model a:s3/rank0 b:s3/rank1", "s2/"),
+    "it has skipped one part": (HALF + "30 a:s3/model a:s3/rank0 b:s3/rank1", "s2/"),
     "each machine has sent another step": (HALF + "30 b:s3/rank1", "s2/ s3/"),
     "nested steps": ("a:run1/e1/at10/r0 b:run1/e1/at10/r1 30 a:run1/e2/at20/r0", "run1/e2/at20/"),
     "files beside the steps": (
@@ -80,7 +80,7 @@ def test_step_is_withheld_while_it_lacks_files_of_the_one_before(script, withhel
     assert Catalog(script).withheld() == set(withheld.split())
 
 
-def test_listed_step_is_not_whole_until_each_share_has_arrived():
+def test_listed_step_is_not_whole_until_each_part_has_arrived():
     assert Catalog(FIRST).withheld(lacking="s1/rank1") == {"s1/"}
 
 

@@ -68,8 +68,8 @@ def check_arrived_folder(kind: str, top: Path, listing: Listing) -> str | None:
 
 
 def _checked(kind: str, listing: Listing) -> list[str]:
-    ended_versions = _CHECKED.get(kind, ("",))
-    return [entry.path for entry in listing.entries if entry.is_file and entry.path.endswith(ended_versions)]
+    endings = _CHECKED.get(kind, ("",))
+    return [entry.path for entry in listing.entries if entry.is_file and entry.path.endswith(endings)]
 
 
 def _missing(top: Path, listing: Listing) -> str | None:

@@ -1,7 +1,7 @@
 """Games as JSON Lines: a text file with one game per line, which a writer appends to.
 
-A version is the file up to its last complete line. Its metadata has an *epoch*, which stays the same as long
-as each version begins with all bytes of the one before, and changes when the file is truncated, replaced or
+A version is the file up to its last complete line. The epoch in its metadata stays the same as long as each
+version begins with all bytes of the one before, and changes when the file is truncated, replaced or
 rewritten. Holders then keep the previous version, because its games may be in no other.
 
 The content decides whether a file of games is JSON Lines, so `selfplay.jsonl.1` is too.

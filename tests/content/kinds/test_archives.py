@@ -78,7 +78,7 @@ def array_of_objects(protocol: int, rows: int) -> bytes:
 
 @pytest.mark.parametrize("method", [zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED])
 @pytest.mark.parametrize(("protocol", "rows"), [(2, 300), (3, 300), (4, 40_000)])
-def test_cut_array_of_objects_is_refused(tmp_path: Path, method: int, protocol: int, rows: int) -> None:
+def test_truncated_array_of_objects_is_refused(tmp_path: Path, method: int, protocol: int, rows: int) -> None:
     def inspect(content: bytes) -> object:
         with zipfile.ZipFile(tmp_path / "a.npz", "w", method) as archive:
             archive.writestr("policies.npy", content)
@@ -140,7 +140,7 @@ def test_an_empty_marker_is_no_model_and_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("keep", [0, 1, 3, 100, 1_000, 4_000, -1, -22, -200])
-def test_a_torn_npz_is_refused_wherever_it_was_cut(samples: Path, keep: int) -> None:
+def test_a_torn_npz_is_refused_wherever_it_was_truncated(samples: Path, keep: int) -> None:
     whole = samples.read_bytes()
     samples.write_bytes(whole[:keep])
     with pytest.raises(ArtifactRefused, match=r"a complete npz: .*(truncated|still being written|directory)"):
@@ -149,7 +149,7 @@ def test_a_torn_npz_is_refused_wherever_it_was_cut(samples: Path, keep: int) -> 
 
 
 @pytest.mark.parametrize("keep", [4, 100, 200_000, -1, -30])
-def test_a_torn_checkpoint_is_refused_wherever_it_was_cut(checkpoint: Path, keep: int) -> None:
+def test_a_torn_checkpoint_is_refused_wherever_it_was_truncated(checkpoint: Path, keep: int) -> None:
     checkpoint.write_bytes(checkpoint.read_bytes()[:keep])
     with pytest.raises(ArtifactRefused, match="not a complete checkpoint"):
         models.inspect_source(checkpoint)

@@ -40,7 +40,7 @@ WHOLE = {
 
 
 @pytest.mark.parametrize("suffix", WHOLE)
-def test_only_a_cut_file_lacks_its_end(suffix):
+def test_only_a_truncated_file_lacks_its_end(suffix):
     assert is_truncated(WHOLE[suffix][:8192], suffix) and not is_truncated(WHOLE[suffix], suffix)
 
 

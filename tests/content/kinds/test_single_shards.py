@@ -10,7 +10,7 @@ from ringgossip.errors import ArtifactRefused
 
 
 @pytest.mark.parametrize("limit", [0, zipfile.ZIP_FILECOUNT_LIMIT], ids=["zip64, as torch writes", "zip"])
-def test_shard_of_several_archives_travels_singly_unless_it_is_cut(tmp_path, monkeypatch, limit):
+def test_shard_of_several_archives_travels_singly_unless_it_is_truncated(tmp_path, monkeypatch, limit):
     monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", limit)
     content = b""
     for size in (10, 500, 30):

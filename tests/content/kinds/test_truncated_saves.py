@@ -42,8 +42,8 @@ def test_torch_archive_needs_an_index_but_other_zips_do_not():
 def test_pickle_needs_its_end_whatever_follows(protocol):
     whole = pickle.dumps({"weights": b"w" * 300, "type": float, "step": 10**30}, protocol)
     assert not why(whole) and not why(whole + b"tensors")
-    cuts = [whole[:length] for length in range(20, len(whole)) if whole[length - 1 : length] != b"."]
-    assert all(why(cut) and why(cut.ljust(len(whole), b"\0")) for cut in cuts)
+    prefixes = [whole[:length] for length in range(20, len(whole)) if whole[length - 1 : length] != b"."]
+    assert all(why(prefix) and why(prefix.ljust(len(whole), b"\0")) for prefix in prefixes)
 
 
 def test_safetensors_header_is_no_pickle():

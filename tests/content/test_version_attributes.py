@@ -24,7 +24,7 @@ def record(attrs, name="m.pth", metadata=None):
     )  # fmt: skip
 
 
-def test_life_survives_the_wire_and_sets_the_expiry():
+def test_attributes_survive_the_wire_and_set_the_expiry():
     attrs = TIMES._replace(versions=5, lifetime=60)
     received = unpack_record(record(attrs).packed)
     assert (received.attrs, received.expires_at, received.withdrawn) == (attrs, 1_700_000_061, False)
@@ -32,7 +32,7 @@ def test_life_survives_the_wire_and_sets_the_expiry():
 
 
 @pytest.mark.parametrize("field", [7, None, [1.5, 0, 1, 60], [1, 0, 0, 60], [1, -1, 1, 60], [1, 0, 1, True]])
-def test_malformed_life_is_ignored_because_older_peers_admit_the_record(field):
+def test_malformed_attributes_are_ignored_because_older_peers_admit_the_record(field):
     body = msgpack.packb([*msgpack.unpackb(record(NO_ATTRS).body), False, field])
     received = unpack_record(msgpack.packb([body, bytes(64)]))
     assert (received.attrs, received.expires_at) == (NO_ATTRS, 0)
