@@ -515,24 +515,24 @@ class Store:
                 return self.read_chunk(root, index)
         return None
 
-    def pages(self, root: bytes, stored_files: Iterable[tuple[int, int]]) -> list[bytes]:
+    def pages(self, root: bytes, positions: Iterable[tuple[int, int]]) -> list[bytes]:
         """Return manifest pages `(level, index)`; raises `ChunkMissing` when one is not here."""
-        wanted = list(stored_files)
+        wanted = list(positions)
 
         def work(database: sqlite3.Connection) -> list[bytes | None]:
             return [manifests.page_of(database, root, level, index) for level, index in wanted]
 
         found = []
-        for stored, page in zip(wanted, self._index.read(work), strict=True):
+        for position, page in zip(wanted, self._index.read(work), strict=True):
             if page is None:
-                raise ChunkMissing(f"page {stored} of the manifest is not here")
+                raise ChunkMissing(f"page {position} of the manifest is not here")
             found.append(page)
         return found
 
-    def cached_pages(self, root: bytes, stored_files: Iterable[tuple[int, int]]) -> list[bytes] | None:
+    def cached_pages(self, root: bytes, positions: Iterable[tuple[int, int]]) -> list[bytes] | None:
         """Like `pages`, but return None unless all are in memory. Never blocks."""
         manifest = self._holdings.manifests.cached(root)
-        found = [None if manifest is None else manifest.find_page(*stored) for stored in stored_files]
+        found = [None if manifest is None else manifest.find_page(*position) for position in positions]
         pages = [page for page in found if page is not None]
         return pages if len(pages) == len(found) else None
 
@@ -625,10 +625,8 @@ class Store:
         """
         stored = self._holdings.table.version(record)
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
-        received = stored is not None and stored.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
-        is_undo = (
-            stored is not None and stored.kind is StoredFileKind.UNDO
-        )  # It lets us serve the same deltas.
+        received = stored is not None and stored.kind.is_received
+        is_undo = stored is not None and stored.kind is StoredFileKind.UNDO  # It serves the same deltas.
         is_undo = is_undo and record.key not in self._spares.backups
         if superseded and (is_undo or (record.store == self.restored.store and not received)):
             self._holdings.copies.keep_previous(record, self._space.is_plenty())
@@ -842,11 +840,8 @@ class Store:
         if not is_database(record) or record.is_folder:
             return None
         stored = self._holdings.table.version(record)
-        if stored is not None and stored.kind in (
-            StoredFileKind.USER,
-            StoredFileKind.CLONE,
-            StoredFileKind.SNAPSHOT,
-        ):
+        published_here = (StoredFileKind.USER, StoredFileKind.CLONE, StoredFileKind.SNAPSHOT)
+        if stored is not None and stored.kind in published_here:
             return None
         if not is_file(self._layout.replica_path(*record.key)):
             return None

@@ -30,13 +30,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
 from ringgossip.storage.delivery.consumed_paths import ConsumedPaths
-from ringgossip.storage.delivery.contents import (
-    begins_with,
-    copy_file,
-    copy_unnamed,
-    has_unnamed,
-    name_files,
-)
+from ringgossip.storage.delivery.contents import begins_with, copy_file, copy_unnamed, has_unnamed, name_files
 from ringgossip.storage.delivery.labels import entry_of_copied_link
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.old_copies import OLD_COPY_SECONDS, is_old_copy, remove_earlier_backup
@@ -171,8 +165,8 @@ class Delivery:
         """Raise `Unsettled` if this is another author's log, and only the beginning of the delivered one."""
         record = self._record
         file = self._folder / self._path
-        is_rival = found.ours is not None and KINDS[record.kind].live and record.key != self._before.key
-        is_shorter = is_rival and file.is_file() and record.size < file.stat().st_size
+        is_other_log = found.ours is not None and KINDS[record.kind].live and record.key != self._before.key
+        is_shorter = is_other_log and file.is_file() and record.size < file.stat().st_size
         if is_shorter and not is_rollback(record) and begins_with(file, Content.of(record)):
             prefixes = (*self._before.prefixes, self._content.root)
             self._ledger.put(self._path, self._before._replace(prefixes=prefixes))
@@ -365,9 +359,8 @@ class Delivery:
         if self._record.is_jsonl and found.signature and is_open_for_writing(self._folder / self._path):
             raise Blocked("a program has it open for writing; let that program use a path of its own")
         unsynced = self._stage(lane.new)
-        self._batch.label(
-            lane.new, self._path, DeliveredPath.of(self._record)._replace(contents=(self._wanted,))
-        )
+        labelled = DeliveredPath.of(self._record)._replace(contents=(self._wanted,))
+        self._batch.label(lane.new, self._path, labelled)
         intent = self._intent(found)
         if self._order.once:  # After a crash, a staged file with this inode proves that it was not placed.
             unsynced.append(lane.new.parent)

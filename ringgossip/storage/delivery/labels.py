@@ -197,7 +197,6 @@ def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Delivere
         for name, delivered_as in named:
             if delivered_as in (name.removesuffix("/"), f"{origin}/{name.removesuffix('/')}"):
                 content = Content(target=str(target))
-                return DeliveredPath(
-                    ArtifactKey(kind, origin, name), contents=(content,), signature=UNVERIFIED
-                )
+                key = ArtifactKey(kind, origin, name)
+                return DeliveredPath(key, contents=(content,), signature=UNVERIFIED)
     return None

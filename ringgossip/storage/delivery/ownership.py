@@ -1,6 +1,6 @@
 """Decide whether a path of a delivery folder is ours or the user's. Nothing here changes a file.
 
-A path is *ours* if the ledger lists it and it still has a content that the ledger names. Only such a path is
+A path is ours if the ledger lists it and it still has a content that the ledger names. Only such a path is
 overwritten or deleted. A folder is ours file by file.
 
 Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
@@ -105,10 +105,8 @@ class Ownership:
                 and is_partly_deleted(target, content.files, entry.signature)
             ):
                 return PathContent(of_ours, content._replace(root=""))
-        if signature == entry.additions:
-            return PathContent(
-                signature, Content(files=())
-            )  # a removed folder, with what programs added to it
+        if signature == entry.additions:  # a removed folder, with what programs added to it
+            return PathContent(signature, Content(files=()))
         return PathContent(signature)
 
     def has(self, path: str, signature: Signature, content: Content) -> bool:

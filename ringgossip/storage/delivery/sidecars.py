@@ -118,10 +118,8 @@ class Sidecars:
     def _adopt(self, path: str, content: Content) -> None:
         """Make a user's sidecar ours, if it has this content."""
         if (users := self._ownership.inspect(path).users) and self._ownership.has(path, users, content):
-            entry = DeliveredPath(
-                self._order.source.record.key, contents=(content,), subject=self._order.path
-            )
-            self._ledger.put(path, entry)
+            key = self._order.source.record.key
+            self._ledger.put(path, DeliveredPath(key, contents=(content,), subject=self._order.path))
 
     def place(self) -> Steps[bool]:
         """Make the delivered sidecars equal the bundle; return whether that changed anything."""
@@ -149,10 +147,8 @@ class Sidecars:
         if self._ownership.is_unlabelled_delivery(path, wanted, modified_ns, order):
             self._ledger.put(path, DeliveredPath(subject.key, contents=(wanted,), subject=order.path))
         found = self._ownership.inspect(path)
-        entry = self._ledger.entries.get(path, DeliveredPath(subject.key))
-        entry = DeliveredPath(
-            subject.key, contents=entry.contents, signature=entry.signature, subject=order.path
-        )
+        old = self._ledger.entries.get(path, DeliveredPath(subject.key))
+        entry = DeliveredPath(subject.key, contents=old.contents, signature=old.signature, subject=order.path)
         is_selected = path.endswith(order.checksums) and not order.once
         if is_selected and order.bundle is not None and has_listed_sidecars(order.bundle.record):
             entry = entry._replace(listed_beside=order.path)

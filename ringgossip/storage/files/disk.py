@@ -524,7 +524,7 @@ def open_inside(top: Path, path: Path, flags: int) -> int:
         return os.open(name, flags | os.O_NOFOLLOW, dir_fd=folder)
 
 
-def place_inside(top: Path, path: Path) -> tuple[Path, int, int]:
+def resolve_inside(top: Path, path: Path) -> tuple[Path, int, int]:
     """Return the resolved path, device and inode without opening the file. Raises like `open_inside`."""
     with _parent(top, path) as (folder, name, real):
         found = os.stat(name, dir_fd=folder, follow_symlinks=False)

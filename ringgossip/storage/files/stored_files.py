@@ -42,6 +42,10 @@ class StoredFileKind(StrEnum):
     PREFIX = "prefix"  # The start of a replica that has grown since, at a private hard link; never indexed.
     UNDO = "undo"  # The `own` chunks that updates in place have overwritten in a replica; never indexed.
 
+    @property
+    def is_received(self) -> bool:
+        return self in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+
 
 @dataclass(slots=True, eq=False)
 class StoredFile:
@@ -302,10 +306,8 @@ class OpenFiles:
                 self._handles[stored] = handle
                 held = sum([one.descriptors for one in self._handles])
                 while held > self._limit:
-                    oldest = next(iter(self._handles))
-                    oldest = next(
-                        (one for one in self._handles if not (one.deleted or one is stored)), oldest
-                    )
+                    closable = (one for one in self._handles if not (one.deleted or one is stored))
+                    oldest = next(closable, next(iter(self._handles)))
                     held -= oldest.descriptors
                     evicted.append(self._handles.pop(oldest))
             else:

@@ -2,7 +2,7 @@
 
 A repair or an update replaces the replica's file, and a program that has it open goes on writing to the old
 one. So a file that was written to, or has a writer, gets a hard link in `written/` before it can lose its
-name. It is *watched* there, also across restarts, until no program can write to it any more.
+name. It is watched there, also across restarts, until no program can write to it any more.
 
 Its new lines are passed on to its *heir*: the plain file that has taken the place of a symlink in a shared
 folder. Without one, they go to `rescued/lines/`. A crash may pass lines on twice, but never skips any.
@@ -35,7 +35,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.disk import remove, sync_folder
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings.changed_predecessors import ChangedPredecessors
 from ringgossip.storage.holdings.known_lines import KnownLines
 from ringgossip.storage.holdings.table import StoredFiles
@@ -145,9 +145,8 @@ class WrittenReplicas:
         for stored in self._table.all_files():
             for record in stored.records[:1]:
                 with suppress(OSError):
-                    if is_received_lines(record, stored) and (
-                        stored.unsure or not stored.is_unmodified(None)
-                    ):
+                    is_lines = is_received_lines(record, stored)
+                    if is_lines and (stored.unsure or not stored.is_unmodified(None)):
                         self.watch_if_written(record, stored)
 
     # --- passing their lines on -------------------------------------------------------------------
@@ -302,7 +301,7 @@ class WrittenReplicas:
 
 def is_received_lines(record: Record, stored: StoredFile) -> bool:
     """Return whether a copy is JSON Lines to which a delivered symlink may have led."""
-    return stored.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT) and record.is_jsonl
+    return stored.kind.is_received and record.is_jsonl
 
 
 def _is_intact(stored: StoredFile) -> bool:

@@ -45,7 +45,7 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
 
 def _was_written(record: Record, stored: StoredFile) -> bool:
     """Return whether a lost file is a received database that a program changed, and not the disk."""
-    if not is_database(record) or stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT):
+    if not is_database(record) or not stored.kind.is_received:
         return False
     try:
         return stored.unsure or not stored.is_unmodified(None)
@@ -124,9 +124,8 @@ class Damage:
         elif record is not None and _was_written(record, stored):
             with self._lock:
                 put_newest(self._written, record.key, monotonic(), _MAX_WRITTEN)
-        if record is not None and (
-            stored.kind is StoredFileKind.REPLICA or self._is_of_replaced(record, stored)
-        ):
+        is_replica = stored.kind is StoredFileKind.REPLICA
+        if record is not None and (is_replica or self._is_of_replaced(record, stored)):
             self._await_repair(record, stored)
             return "it stays in place until it is repaired from a peer"
         try:

@@ -58,8 +58,7 @@ class Reader:
     def read(self, root: bytes, index: int, view: memoryview) -> None:
         """Fill `view` with a verified chunk of a complete content.
 
-        Raises `ChunkMissing` if no stored file has it, and `ChunkChanged` if this read found the last copy
-        damaged.
+        Raises `ChunkMissing` if no file has it, and `ChunkChanged` if this read found the last copy damaged.
         """
         problem: StoreError = ChunkMissing("not here")
         for _ in range(3):
@@ -147,9 +146,8 @@ class Reader:
     def _read_successor(self, undo: StoredFile, index: int, view: memoryview) -> None:
         """Read a chunk that an undo file lacks from a later version of its replica."""
         for _ in range(2):  # An update in place may finish meanwhile.
-            for stored in (
-                one for key in self._table.keys_of(undo.root) for one in self._table.versions(key)
-            ):
+            versions = (one for key in self._table.keys_of(undo.root) for one in self._table.versions(key))
+            for stored in versions:
                 if stored.own is None or index in stored.own:
                     with contextlib.suppress(OSError, StoreError), self._copies.files.get(stored) as fd:
                         read_at(fd, view, index * undo.chunk_size)
@@ -261,12 +259,8 @@ class Reader:
             return False
         if stored.base is not None and not any(map(self.is_unchanged, self._table.stored_files(stored.base))):
             return False
-        return (
-            unchanged
-            and not stored.unsure
-            and not stored.forgotten
-            and stored.kind is not StoredFileKind.UNDO
-        )
+        is_undo = stored.kind is StoredFileKind.UNDO
+        return unchanged and not stored.unsure and not stored.forgotten and not is_undo
 
     def verify(self, stored: StoredFile, budget: float = math.inf) -> int:
         """Inspect a stored file and, if it is `unsure`, hash about `budget` bytes of it; return how many.

@@ -93,12 +93,7 @@ class StoredFiles:
     def predecessor_deltas(self) -> list[Record]:
         """Return the kept predecessors that are stored as deltas."""
         with self._lock:
-            return [
-                record
-                for stored in self._deltas
-                for record in stored.records
-                if record in stored.predecessors
-            ]
+            return [record for one in self._deltas for record in one.records if record in one.predecessors]
 
     def relatives(self, record: Record) -> list[StoredFile]:
         """Return our copies of the latest artifacts in this record's series, the best delta base first.
@@ -148,7 +143,7 @@ class StoredFiles:
                 self._unlink(record, before)
 
     def unlink(self, record: Record) -> StoredFile | None:
-        """Remove a version; return its place if nothing else uses it."""
+        """Remove a version; return its file if nothing else uses it."""
         with self._lock:
             versions = self._versions.get(record.key, {})
             stored = versions.pop(record, None)

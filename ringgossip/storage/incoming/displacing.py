@@ -21,7 +21,7 @@ def make_way(holdings: Holdings, record: Record) -> None:
     """Move the replicas that block this version's path to `Layout.displaced_path`. Raises `OSError`."""
     for stored in _above_or_below(holdings, record):
         held = _newest_version(stored)
-        if held is None or stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT):
+        if held is None or not stored.kind.is_received:
             continue
         # Stamps order only the versions of one name. Both times are from the same author's clock.
         if held.attrs.published_at < record.attrs.published_at:
@@ -37,8 +37,8 @@ def _above_or_below(holdings: Holdings, record: Record) -> list[StoredFile]:
     name = record.name.removesuffix("/")
     stems = (name, *map(str, PurePosixPath(name).parents[:-1]))
     stored_files = []
-    for rival in {stem + end for stem in stems for end in ("", "/")} - {record.name}:
-        stored_files += holdings.table.versions(record.key._replace(name=rival))
+    for conflicting in {stem + slash for stem in stems for slash in ("", "/")} - {record.name}:
+        stored_files += holdings.table.versions(record.key._replace(name=conflicting))
     path = holdings.layout.replica_path(*record.key)
     if path.is_dir() and not path.is_symlink():
         stored_files += [stored for stored in holdings.table.all_files() if path in stored.path.parents]

@@ -121,7 +121,7 @@ class Finishing:
                 return self._update(partial, NEEDED if replica_stays else arrival.keep_file)
             except NotInPlace as problem:
                 met_reader = isinstance(problem, KeptOpen)
-                partial = self._receiving.begin_again(partial, str(problem))
+                partial = self._receiving.start_over(partial, str(problem))
         if self._receiving.in_place and not replica_stays:
             grown = extend(self._holdings, record, partial, self._space)
             if grown is not None:
@@ -129,7 +129,7 @@ class Finishing:
                 self._spares.forget_older(record)
                 return grown.path
         if partial.is_dense:
-            partial = self._receiving.begin_again(partial, "it cannot be extended; free some space")
+            partial = self._receiving.start_over(partial, "it cannot be extended; free some space")
         yield from self._make_durable(record, partial, group)
         if met_reader:
             self._spares.note_reader(record.key)  # Only now, because the copy may have taken minutes.
@@ -225,11 +225,8 @@ class Finishing:
         """Index the visible version as a predecessor before it is replaced, so that a crash keeps it."""
         before = self._holdings.table.before(record)
         stored = None if before is None else self._holdings.table.version(before)
-        if (
-            before is not None
-            and stored is not None
-            and stored.kind not in (StoredFileKind.USER, StoredFileKind.CLONE)
-        ):
+        users_kinds = (StoredFileKind.USER, StoredFileKind.CLONE)
+        if before is not None and stored is not None and stored.kind not in users_kinds:
             self._index.ask(lambda database: tables.pin_holding(database, before))
             self._holdings.table.keep_as_predecessor(before)
 
@@ -311,9 +308,7 @@ class Finishing:
         for held in list(stored.records):
             if held.key != record.key or held.sequence >= record.sequence or held in stored.predecessors:
                 continue
-            if (
-                record.attrs.versions > 1
-            ):  # It stays as history and shares this file, until the core drops it.
+            if record.attrs.versions > 1:  # It stays as history, sharing this file, until the core drops it.
                 rows.append(copies.row(held, stored))
             else:
                 replaced.append(held)

@@ -142,9 +142,8 @@ def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -
             append(fd, chunks, old.size)
             set_mtime(fd, record.attrs.modified_ns)
             sync_file(fd)
-            new = StoredFile(
-                StoredFileKind.REPLICA, path, Signature.of(os.fstat(fd)), record.root, record.chunk_size
-            )
+            signature = Signature.of(os.fstat(fd))
+            new = StoredFile(StoredFileKind.REPLICA, path, signature, record.root, record.chunk_size)
             if new.size != record.size:
                 raise StoreError(f"{path} was changed by another program")
             _commit(holdings, record, old, new)

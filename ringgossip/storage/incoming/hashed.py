@@ -18,7 +18,7 @@ from ringgossip._base.signature import FINE_TICK
 from ringgossip.content.chunks import chunk_count
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
+from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.spares import SPARE_FROM, Spares
 from ringgossip.storage.index import tables
@@ -66,13 +66,9 @@ def _shortest(chunks: int) -> int:
 
 
 def _large_replicas(holdings: Holdings) -> list[StoredFile]:
-    return [
-        stored
-        for stored in holdings.table.large_files()
-        if stored.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
-        and stored.size >= threshold(SPARE_FROM)
-        if stored.listing is None and not stored.unsure
-    ]
+    received = (stored for stored in holdings.table.large_files() if stored.kind.is_received)
+    large = (stored for stored in received if stored.size >= threshold(SPARE_FROM))
+    return [stored for stored in large if stored.listing is None and not stored.unsure]
 
 
 def _settled_signature(path: Path) -> Signature | None:

@@ -94,12 +94,9 @@ class InPlace:
         stored = None if before is None else table.version(before)
         if not self._is_private:
             raise NotInPlace("other machines read it on shared storage; free some space")
-        if (
-            before is None
-            or stored is None
-            or stored.kind is not StoredFileKind.REPLICA
-            or stored.predecessors
-        ):
+        if before is None or stored is None:
+            raise NotInPlace(NEEDED)
+        if stored.kind is not StoredFileKind.REPLICA or stored.predecessors:
             raise NotInPlace(NEEDED)
         if descent(before, record) is Descent.FEWER_GAMES:
             raise NotInPlace(
@@ -112,9 +109,8 @@ class InPlace:
         if record.attrs.versions > 1 or table.deltas_of(stored.root):
             raise NotInPlace(NEEDED)
         with contextlib.suppress(OSError):  # Opening it reports the error.
-            if stored.path.lstat().st_nlink != 1 + len(
-                self._holdings.links.names_of(record.key, stored.path)
-            ):
+            link_count = stored.path.lstat().st_nlink
+            if link_count != 1 + len(self._holdings.links.names_of(record.key, stored.path)):
                 raise NotInPlace("it has a hard link; remove that link, or free some space")
         return stored
 
@@ -306,10 +302,9 @@ def redo_updates(holdings: Holdings) -> None:
     ask = holdings.index.ask
     coming = [row.record for row in ask(tables.partials) if is_database(row.record)]
     rows = ask(lambda database: list(tables.holdings(database))) if coming else []
+    replicas = [row for row in rows if row.stored_as == StoredFileKind.REPLICA]
     for record in coming:
-        held = [
-            row for row in rows if row.stored_as == StoredFileKind.REPLICA and row.record.key == record.key
-        ]
+        held = [row for row in replicas if row.record.key == record.key]
         if held and held[-1].record.sequence < record.sequence and not record.is_jsonl:
             with contextlib.suppress(OSError):
                 if _redo(holdings, record, held[-1]):

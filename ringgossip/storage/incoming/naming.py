@@ -163,9 +163,8 @@ class ReplicaNames:
         yield
         folders.sync(folder)
         if found.inode != partial.inode:  # It was copied to another file system.
-            return Renamed(
-                StoredFile(kind, path, found, record.root, record.chunk_size).unverified(), previous
-            )
+            copy = StoredFile(kind, path, found, record.root, record.chunk_size)
+            return Renamed(copy.unverified(), previous)
         stored = StoredFile(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
         return Renamed(stored.with_changed_header() if in_wal_mode else stored, previous)
 
@@ -231,7 +230,7 @@ class ReplicaNames:
     def _retire_visible(
         self, record: Record, partial: Partial | None, path: Path, folder: int
     ) -> StoredFile | None:
-        """Link the visible version to `<name>@<sequence>` and return its place; move unknown files aside."""
+        """Link the visible version to `<name>@<sequence>` and return its file; move unknown files aside."""
         try:
             found = os.stat(path.name, dir_fd=folder, follow_symlinks=False)
         except FileNotFoundError:

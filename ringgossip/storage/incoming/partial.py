@@ -507,7 +507,7 @@ class Partial:
 
     def close(self) -> None:
         """Close the file when its last reader is done."""
-        # A volume repeats a failed write's error here. Only synced chunks count, and an open lender would
+        # A volume repeats a failed write's error here. Only synced chunks count, and an open donor would
         # pass for a reader of the replica from now on.
         with contextlib.suppress(OSError):
             self._handle.close()

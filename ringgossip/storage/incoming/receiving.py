@@ -19,14 +19,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
 from ringgossip.storage.files.dense import is_dense_redo
-from ringgossip.storage.files.disk import (
-    AnyFile,
-    ChunkMissing,
-    NoRoom,
-    read_at,
-    remove,
-    store_error,
-)
+from ringgossip.storage.files.disk import AnyFile, ChunkMissing, NoRoom, read_at, remove, store_error
 from ringgossip.storage.files.folders import OlderFolder
 from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
@@ -258,7 +251,7 @@ class Receiving:
             reason = why_whole(self._layout.partial, is_private=self.in_place, has_room=has_room)
         self._holdings.whole_copies.note(record.key.text, reason)
 
-    def begin_again(self, redo: Partial, obstacle: str) -> Partial:
+    def start_over(self, redo: Partial, obstacle: str) -> Partial:
         """Fill a spare or a new file from the redo file and the replica. Raises `NoRoom`."""
         record = redo.record
         root = record.root

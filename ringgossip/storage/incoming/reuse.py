@@ -236,18 +236,16 @@ class Reuse:
         for start in range(0, len(hashes), _SLICE):
             some = hashes[start : start + _SLICE]
             found = read(bound(manifests.find_chunks, hashes=some, but=root), stale=True)
-            for hash_, stored_files in found.items():
-                for other, at in stored_files:
+            for hash_, locations in found.items():
+                for other, at in locations:
                     if self._is_readable(other, at, manifest.chunk_size):
                         for index in by_hash[hash_]:
                             self._extend(index, other, at)
                         break
 
     def _is_readable(self, root: bytes, index: int, chunk_size: int) -> bool:
-        stored_files = self._holdings.table.stored_files(root)
-        return any(
-            stored.chunk_size == chunk_size and index * chunk_size < stored.size for stored in stored_files
-        )
+        files = self._holdings.table.stored_files(root)
+        return any(file.chunk_size == chunk_size and index * chunk_size < file.size for file in files)
 
     def _extend(self, index: int, root: bytes, at: int) -> None:
         last = self.spans[-1] if self.spans else None
@@ -495,14 +493,14 @@ class _Verifier:
         view = buffer[: partial.span(first, count)]
         got = partial.read_back(first, view)
         amount, written, bad = 0, list[int](), list[int]()
-        for stored in range(count):
-            at = stored * partial.record.chunk_size
+        for number in range(count):
+            at = number * partial.record.chunk_size
             chunk = view[at : at + partial.record.chunk_size]
-            if at + len(chunk) <= got and hash_bytes(chunk) == partial.manifest.chunk_hash(first + stored):
-                written.append(first + stored)
+            if at + len(chunk) <= got and hash_bytes(chunk) == partial.manifest.chunk_hash(first + number):
+                written.append(first + number)
                 amount += len(chunk)
             else:
-                bad.append(first + stored)
+                bad.append(first + number)
         partial.note_written(written, amount)
         return written, bad
 

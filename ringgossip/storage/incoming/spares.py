@@ -231,11 +231,8 @@ class Spares:
         return True
 
     def _is_worth_keeping(self, record: Record, stored: StoredFile) -> bool:
-        if (
-            not self._in_place
-            or stored.kind is not StoredFileKind.KEPT
-            or stored.size < threshold(SPARE_FROM)
-        ):
+        is_kept = stored.kind is StoredFileKind.KEPT
+        if not self._in_place or not is_kept or stored.size < threshold(SPARE_FROM):
             return False
         if stored.listing is not None:
             return False  # A reader may be about to open another file of this folder.
@@ -422,10 +419,7 @@ class Spares:
     def _clone(self, record: Record, manifest: Manifest) -> Basis | None:
         """Reflink a similar local version to the partial path, where the file system can."""
         for stored in self._holdings.table.versions(record.key):
-            if (
-                stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
-                or stored.chunk_size != record.chunk_size
-            ):
+            if not stored.kind.is_received or stored.chunk_size != record.chunk_size:
                 continue
             theirs = self._holdings.manifests.get(stored.root)
             if theirs is None or not _has_much(have := same_chunks(manifest, theirs)):

@@ -1,13 +1,13 @@
 """Store manifests so that versions share equal pages, and find a chunk by its hash.
 
 A page is a block of a manifest's hashes. Pages are keyed by their own hash and shared between contents; a
-content lists its pages by position (`position`). `chunk_pages` maps the first 8 bytes of a chunk's hash to
-the pages that contain it, so any version with such a page can supply the chunk. Versions differ in few
+content lists its pages by position (column `place`). `chunk_pages` maps the first 8 bytes of a chunk's hash
+to the pages that contain it, so any version with such a page can supply the chunk. Versions differ in few
 hashes, so similar pages are grouped into a family whose common hashes are indexed once: the cost of a new
 version is proportional to its new chunks.
 
 A large manifest gets a sparse index instead, `sampled_chunks`: one hash in 64 maps to its page, and the
-others are found by searching that page. A run of 200 chunks is found 96 times in 100, a single chunk rarely.
+others are found by searching that page. A span of 200 chunks is found 96 times in 100, a single chunk rarely.
 Source: Lillibridge et al. 2009, "Sparse indexing".
 
 Scattered row updates change nearly every page of a large database's manifest slightly. Such a page is stored
@@ -93,9 +93,8 @@ def _put_chained(
             database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, ?, ?)", (page, base, room - 1))
             return page
     page = _insert(database, hash_, data)
-    database.execute(
-        "INSERT OR REPLACE INTO page_chains VALUES(?, NULL, ?)", (page, _CHAIN + position % _CHAIN)
-    )
+    room = _CHAIN + position % _CHAIN
+    database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, NULL, ?)", (page, room))
     database.executemany("INSERT OR IGNORE INTO sampled_chunks VALUES(?, ?)", _sample_rows(page, data))
     return page
 

@@ -99,7 +99,7 @@ class HoldingRow:
     """The index row of a copy; `path` is relative to the data folder if it is inside it."""
 
     record: Record
-    stored_as: str  # a `StoredFileKind`; the column is `stored_as`
+    stored_as: str  # a `StoredFileKind`; the column is `place`
     path: str
     signature: Signature
     is_predecessor: bool

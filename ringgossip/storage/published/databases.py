@@ -14,10 +14,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.games import size_with_wal
-from ringgossip.content.record import (
-    FILE_EPOCH,
-    Record,
-)
+from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
 from ringgossip.kinds import Kind

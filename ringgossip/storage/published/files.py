@@ -106,7 +106,7 @@ class FileReader:
                 copy_range(source, 0, before.size, copy.fileno(), 0)
                 after = Signature.of(os.fstat(source))
                 if not (after.same_file(before) or after.has_grown_from(before)):
-                    raise Unfinished(f"{path} was begun again")
+                    raise Unfinished(f"{path} was recreated")
                 stored = self.adopt(temporary, copy.fileno(), before.size, rules.chunk_size)
         finally:
             os.close(source)

@@ -99,7 +99,7 @@ class FolderReader:
         there = dict(zip(_files(older), Signature.unpack_all(row[1]), strict=False))
         now = dict(zip(_files(listing), signatures, strict=True))
         chunks = {older.entries[file].path: (first, count) for file, first, count in older.whole_chunks()}
-        both = {path: stored for path, stored in chunks.items() if path in now and path in there}
+        both = {path: span for path, span in chunks.items() if path in now and path in there}
         unchanged = {
             path: manifest.hashes[first * HASH_BYTES : (first + count) * HASH_BYTES]
             for path, (first, count) in both.items()

@@ -37,11 +37,8 @@ def move_source(
 
 def release_sources(holdings: Holdings, kind: str, paths: Set[Path]) -> Set[Path]:
     """Close and forget those of these files that serve no version, and return them for their deletion."""
-    stored_files = [
-        stored
-        for stored in holdings.table.all_files()
-        if stored.kind is StoredFileKind.USER and stored.path in paths
-    ]
+    in_paths = (stored for stored in holdings.table.all_files() if stored.path in paths)
+    stored_files = [stored for stored in in_paths if stored.kind is StoredFileKind.USER]
     unused = paths - {stored.path for stored in stored_files if stored.records}
     for stored in stored_files:
         if stored.path in unused:  # It is only a delta base.

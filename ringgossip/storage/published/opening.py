@@ -7,13 +7,7 @@ import stat
 from pathlib import Path
 
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.files.disk import (
-    PASSING,
-    Signature,
-    open_inside,
-    place_inside,
-    store_error,
-)
+from ringgossip.storage.files.disk import PASSING, Signature, open_inside, resolve_inside, store_error
 
 
 def open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:
@@ -33,9 +27,9 @@ def open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:
 
 
 def locate_inside(inside: Path | None, path: Path) -> tuple[Path, int, int] | None:
-    """Return `place_inside(inside, path)`, or None without `inside`. Never opens the file."""
+    """Return `resolve_inside(inside, path)`, or None without `inside`. Never opens the file."""
     try:
-        return None if inside is None else place_inside(inside, path)
+        return None if inside is None else resolve_inside(inside, path)
     except OSError as problem:
         raise unreadable(path, problem) from None
 

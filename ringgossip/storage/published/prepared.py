@@ -5,9 +5,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ringgossip.content.descent import NO_DELETION, Deletion
-from ringgossip.content.record import (
-    Scalar,
-)
+from ringgossip.content.record import Scalar
 from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.index.tables import SourceRow

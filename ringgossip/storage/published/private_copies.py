@@ -127,7 +127,7 @@ class PrivateCopies:
                 path = temporary.with_suffix(".copy")  # The suffix marks the copy as complete.
                 signature = self._copy_file(source, temporary, path)
             if signature is not None:
-                copy = _place_of_copy(source, path, signature)
+                copy = _stored_copy(source, path, signature)
                 if self._holdings.table.add_copy(record, copy):
                     return copy
         with contextlib.suppress(OSError):
@@ -152,13 +152,12 @@ def restore_private_copies(holdings: Holdings, stored_files: Collection[StoredFi
     """
     by_root = {path.name.partition("-")[0]: path for path in holdings.layout.published.glob("*-*")}
     indexed = {stored.path for stored in stored_files if stored.kind is StoredFileKind.CLONE}
-    for source in (
-        stored for stored in stored_files if stored.kind is StoredFileKind.USER and stored.records
-    ):
+    sources = (stored for stored in stored_files if stored.kind is StoredFileKind.USER and stored.records)
+    for source in sources:
         path = by_root.pop(source.root.hex(), None)
         if path is None or path in indexed:
             continue
-        copy = _place_of_copy(source, path, source.signature)
+        copy = _stored_copy(source, path, source.signature)
         with contextlib.suppress(OSError, StoreError):
             signature, _ = copy.inspect()
             if signature is not None and signature.size == source.size:
@@ -166,11 +165,10 @@ def restore_private_copies(holdings: Holdings, stored_files: Collection[StoredFi
                 holdings.table.add_copy(source.records[-1], copy)
 
 
-def _place_of_copy(source: StoredFile, path: Path, signature: Signature) -> StoredFile:
-    stored = StoredFile(
-        StoredFileKind.CLONE, path, signature, source.root, source.chunk_size, listing=source.listing
-    )
-    return stored.unverified()
+def _stored_copy(source: StoredFile, path: Path, signature: Signature) -> StoredFile:
+    kind = StoredFileKind.CLONE
+    copy = StoredFile(kind, path, signature, source.root, source.chunk_size, listing=source.listing)
+    return copy.unverified()
 
 
 def _copy_folder(source: StoredFile, listing: Listing, path: Path) -> Signature | None:

@@ -7,9 +7,7 @@ from weakref import WeakValueDictionary
 from ringgossip.content.kinds import Inspection
 from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.kinds import Kind
-from ringgossip.storage.files.disk import (
-    Signature,
-)
+from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables

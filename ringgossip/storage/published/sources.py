@@ -53,11 +53,7 @@ class Sources:
     def watch(self, record: Record, path: str | None) -> None:
         """Watch this source of a version that we hold."""
         stored = self._holdings.table.version(record)
-        if (
-            stored is not None
-            and stored.kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
-            and path is not None
-        ):
+        if stored is not None and not stored.kind.is_received and path is not None:
             with self._lock:
                 self._paths[record] = str(stored.path) if stored.kind is StoredFileKind.USER else path
 

@@ -1,26 +1,16 @@
 """Retain the content of a source from its reading until its record is signed.
 
-Publishing a user's file (the *source*) takes three steps: a worker thread reads it (a *preparation*), its
-record is signed, and the new version is persisted. Until the last step no version refers to the content, so
-nothing else would keep its snapshot or reflink from being deleted.
+Publishing a user's file, the source, takes three steps: a worker thread reads it, its record is signed, and
+the new version is persisted. Until the last step no version refers to the content, so nothing else would keep
+its snapshot, delta or reflink from being deleted. We never delete the source itself.
 
-A `StoredFile` is a file that stores one content, identified by its hash, `root`. Its kind says who owns the
-file:
-
-- `USER`: the source itself. It belongs to the user, and we never delete it.
-- `CLONE`: our reflink or copy of the source.
-- `SNAPSHOT`: our snapshot of a file that keeps changing, such as a database.
-- `CHANGES`: our delta file, with only the chunks that differ from a snapshot or from the source.
-
-Versions with the same bytes can share a stored file. So a file of ours may be deleted only if none of these
-use it:
+Versions with the same bytes can share a `StoredFile`. So ours may be deleted only if none of these use it:
 
 1. A version, or a delta that has it as its base. `holdings.table` tracks those.
 2. A thread that is still reading a source, from `find_and_reserve` until `end_reading`.
 3. Content that waits for its record, from `retain` until `persisted` or `discard`.
 
-This module tracks 2 and 3, and calls such a stored file *reserved*. A thread calls `retain` before
-`end_reading`, so there is no gap between the two.
+This module reserves the files for 2 and 3. A thread calls `retain` before `end_reading`, so there is no gap.
 """
 
 import contextlib
@@ -122,7 +112,7 @@ class Unsigned:
     def keep_snapshot(
         self, snapshot: Snapshot, path: Path, before: bytes | None, progress: ProgressCallback | None
     ) -> StoredFile:
-        """Store a new snapshot of `path`, whose previous one has the root `before`; return its place."""
+        """Store a new snapshot of `path`, whose previous one has the root `before`; return its file."""
         manifest = snapshot.manifest
         if progress is not None:
             progress("snapshot", manifest.size, manifest.size)
@@ -155,7 +145,7 @@ class Unsigned:
         """Reserve a source's content until it is signed; return the entries that this displaces.
 
         Those are an earlier entry of the same name and content, and the oldest ones beyond `_MAX_WAITING`.
-        The caller must `release` their places.
+        The caller must `release` their files.
         """
         key = (kind, name, taken.stored.root)
         waiting = UnsignedContent(taken.stored, source, overwritten=taken.overwritten, sample=taken.sample)
@@ -234,10 +224,8 @@ def _serves_source(stored: StoredFile, path: Path, signature: Signature | None) 
             return stored.path == path and stored.signature == signature
         case StoredFileKind.CLONE | StoredFileKind.SNAPSHOT:
             return True
-        case StoredFileKind.CHANGES:
-            return (
-                stored.source is None or stored.source.path == path
-            )  # An overlay depends on its own source.
+        case StoredFileKind.CHANGES:  # An overlay depends on its own source.
+            return stored.source is None or stored.source.path == path
         case _:
             return False
 

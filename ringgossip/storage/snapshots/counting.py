@@ -23,7 +23,7 @@ from ringgossip.content.sqlite_pages import (
     children_of,
     separator,
 )
-from ringgossip.storage.snapshots.roster import Run, read_runs, read_span
+from ringgossip.storage.snapshots.roster import Run, read_run, read_runs
 
 _RUN: Final = 32  # leaves
 
@@ -113,7 +113,7 @@ class GameCounter:
         if counted is None or known != leaves:
             counts = count_games(database, run[1:])
             try:
-                counted = Counted(counts, [read_span(database, *run[1:])])
+                counted = Counted(counts, [read_run(database, *run[1:])])
             except sqlite3.OperationalError:
                 counted = Counted(counts, None)  # The id needs a function of the program that wrote it.
             # If interior pages were written meanwhile, SQLite may have read other leaves than these.

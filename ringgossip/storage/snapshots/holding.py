@@ -11,9 +11,9 @@ reset, so one of the two is always locked out:
 A truncating checkpoint thus waits only for one change of locks; a read transaction would keep it waiting for
 its whole busy timeout. The locks prove nothing: the tracker judges the events as it does without them.
 
-The connection lives in a process of its own, the *holder*, because closing any descriptor of a file drops a
-process's POSIX locks on it. The holder shares the descriptors that carry our locks, and releases those when
-our heartbeat stops. It is in its own session, so it goes on when the peer's process group is suspended.
+The connection lives in a process of its own, because closing any descriptor of a file drops a process's POSIX
+locks on it. That *holder process* shares the descriptors that carry our locks, and releases those when our
+heartbeat stops. It is in its own session, so it goes on when the peer's process group is suspended.
 
 SQLite finds journals by name, so it would apply a WAL that we keep alive to any file that is moved into the
 database's place. After an idle second in which it is the only connection, the holder therefore closes and

@@ -8,8 +8,7 @@ A chunk that the writer has overwritten is refused, while the others are still s
 every chunk that differs from a version that is still being downloaded. A receiver therefore gets each chunk
 either from the user's file or from a later overlay, and finishes while the writer goes on.
 
-A new version is an overlay if nothing else fits (`snapshot_store.py`). This module gives up snapshots that do
-fit.
+A new version is an overlay if nothing else fits (`snapshot_store.py`). This module drops snapshots that fit.
 """
 
 import contextlib

@@ -30,13 +30,7 @@ from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
-from ringgossip.content.kinds.games import (
-    GameCounts,
-    Queryable,
-    schema_too_new,
-    size_with_wal,
-    uri_of,
-)
+from ringgossip.content.kinds.games import GameCounts, Queryable, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.kinds.jsonl import is_lines
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError

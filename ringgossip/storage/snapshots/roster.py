@@ -133,7 +133,7 @@ def _ids(run: Run) -> memoryview:
 # --- reading ids ----------------------------------------------------------------------------------
 
 
-def read_span(database: Queryable, first: int, last: int) -> Run:
+def read_run(database: Queryable, first: int, last: int) -> Run:
     """Return the finished games in a range of rowids. Raises `sqlite3.Error`."""
     return _read(database, f"_rowid_ BETWEEN {first} AND {last}")
 

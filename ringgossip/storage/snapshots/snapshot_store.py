@@ -319,7 +319,7 @@ class LiveDatabases:
         raise _NoEarlierFile
 
     def keep(self, snapshot: Snapshot) -> StoredFile:
-        """Rename a snapshot to its final name; return its place, which has no versions yet."""
+        """Rename a snapshot to its final name; return its file, which has no versions yet."""
         manifest = snapshot.manifest
         base = snapshot.base
         is_dense = self.holdings.stores_densely and snapshot.own is not None

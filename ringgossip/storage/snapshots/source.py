@@ -304,11 +304,8 @@ class _Copying:
                 raise store_error(problem, what) from None
             except RetryLater as again:
                 failures += 1
-                if (
-                    attempt.tracking is Tracking.FROM_NOW
-                    and self._delta_writer
-                    and self._delta_writer.resumable
-                ):
+                can_resume = self._delta_writer and self._delta_writer.resumable
+                if attempt.tracking is Tracking.FROM_NOW and can_resume:
                     started += self._working_time() - began  # A pass may take minutes, and was not in vain.
                 if attempt.locking.is_last_resort and time.monotonic() - started > self._lock_timeout:
                     raise SnapshotPostponed(f"{self._source} {again}") from None

@@ -2,7 +2,7 @@
 
 Each commit appends its pages to the WAL as frames, and a checkpoint copies them into the database file. The
 frames then disappear in one of two ways. The last connection deletes the WAL when it closes: we open each WAL
-when it is created, and so can still read it. Or a writer resets the WAL, which begins a new *generation* with
+when it is created, and so can still read it. Or a writer resets the WAL, which begins a new generation with
 other salts: that overwrites or truncates it.
 
 In WAL mode, only a checkpoint writes the database file, and only checkpointed frames disappear. So the order

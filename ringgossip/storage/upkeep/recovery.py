@@ -113,10 +113,8 @@ def _renamed_to(holdings: Holdings, row: tables.PartialRow) -> Iterator[tables.H
     if record.is_folder:
         paths = {StoredFileKind.REPLICA: numbered}
     else:
-        paths = {
-            StoredFileKind.REPLICA: holdings.layout.replica_path(*record.key),
-            StoredFileKind.KEPT: numbered,
-        }
+        visible = holdings.layout.replica_path(*record.key)
+        paths = {StoredFileKind.REPLICA: visible, StoredFileKind.KEPT: numbered}
     for kind, path in paths.items():
         found = _signature_at(path, holdings.copies.listing(record))
         if found is None or found.inode != row.inode or found.size != record.size:
@@ -159,9 +157,7 @@ def _open_delta_bases(holdings: Holdings, stored_files: Iterable[StoredFile]) ->
     A trainer renames its next save over `model.safetensors`. Only a descriptor that was open by then still
     reads the old bytes, against which the save is sent as a delta.
     """
-    large = (
-        stored for stored in stored_files if stored.kind is StoredFileKind.USER and stored.size >= SMALL_BYTES
-    )
+    large = (file for file in stored_files if file.kind is StoredFileKind.USER and file.size >= SMALL_BYTES)
     # The cache closes first what was opened first.
     for stored in sorted(large, key=lambda stored: stored.signature.mtime)[-_MAX_DELTA_BASES:]:
         with contextlib.suppress(OSError, StoreError):  # The first read reports it.
@@ -208,7 +204,7 @@ def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> froze
         if last is row.record:
             continue
         older = holdings.table.version(row.record)
-        is_received = older is not None and older.kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
+        is_received = older is not None and older.kind.is_received
         may_be_trashed = last.attrs.history_from and not KINDS[last.kind].live
         may_stay = last.attrs.versions > 1 or last.attrs.undoable or may_be_trashed
         if is_received and not row.is_predecessor and may_stay:
@@ -237,11 +233,7 @@ def _quarantine(
     record = row.record
     kind = StoredFileKind(row.stored_as)
     path = holdings.layout.found(row.path)
-    if (
-        kind not in (StoredFileKind.REPLICA, StoredFileKind.KEPT)
-        or path in by_path
-        or not os.path.lexists(path)
-    ):
+    if not kind.is_received or path in by_path or not os.path.lexists(path):
         return
     if holdings.damage.damaged(record.key) or any(
         held.kind is kind for held in holdings.table.versions(record.key)
@@ -280,7 +272,7 @@ def _possible_paths(
     if kind is StoredFileKind.REPLICA and is_file:
         # A newer version may have replaced it after it was linked to `<name>@<sequence>`.
         yield StoredFileKind.KEPT, holdings.layout.replica_path(*record.key, kept=record.sequence)
-    if kind in (StoredFileKind.REPLICA, StoredFileKind.KEPT):
+    if kind.is_received:
         yield StoredFileKind.KEPT, holdings.layout.displaced_path(record)
 
 
@@ -309,12 +301,10 @@ def _stored_file(holdings: Holdings, row: tables.HoldingRow) -> StoredFile | Non
             stored.unverified().unsure = not found.same_file(row.signature)
         if not stored.unsure:
             break
-    # A delta of another artifact may have registered this snapshot as its base already.
-    return (
-        holdings.table.restore_base(stored)
-        if stored is not None and kind is StoredFileKind.SNAPSHOT
-        else stored
-    )
+    if stored is not None and kind is StoredFileKind.SNAPSHOT:
+        # A delta of another artifact may have registered this snapshot as its base already.
+        return holdings.table.restore_base(stored)
+    return stored
 
 
 def _attach_base(holdings: Holdings, stored: StoredFile, row: tables.ChangesRow | None) -> StoredFile | None:
@@ -465,11 +455,8 @@ class Scrubber:
             if length or damaged or only_unsure:
                 return Scrubbed(length, tuple(damaged), False)
             if not self._ahead:
-                self._ahead = [
-                    stored
-                    for stored in self._holdings.table.all_files()
-                    if stored.kind is not StoredFileKind.USER
-                ]
+                all_files = self._holdings.table.all_files()
+                self._ahead = [stored for stored in all_files if stored.kind is not StoredFileKind.USER]
             for _ in range(min(len(self._ahead), _FILES_PER_SCRUB)):
                 with _noting(damaged, self._ahead[-1]):
                     for amount in self._resume_file(self._ahead[-1]):

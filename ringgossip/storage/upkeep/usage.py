@@ -76,9 +76,8 @@ def damaged(data: Path) -> list[Damaged]:
         is_copy = path.name.startswith(("replicas-", "snapshots-", "published-", "partial-"))
         # A name this long may have been truncated, losing the prefix that marks a copy.
         is_truncated = len(path.name.encode(errors="replace")) > 190
-        found.append(
-            Damaged(path, _size(path, set()), (is_copy or is_truncated) and not path.name.endswith("@0"))
-        )
+        may_be_last = (is_copy or is_truncated) and not path.name.endswith("@0")
+        found.append(Damaged(path, _size(path, set()), may_be_last))
     return found
 
 

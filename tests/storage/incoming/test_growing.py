@@ -165,7 +165,9 @@ def test_crash_or_full_disk_during_the_append_leaves_the_old_version(
     ("size", "chunk_size"), [(0, CHUNK), (27, CHUNK), (3 * CHUNK, CHUNK), (3 * CHUNK, 2 * CHUNK)]
 )
 @pytest.mark.parametrize("epoch", ["1", "2"])
-def test_log_grows_in_place_at_any_size_unless_it_began_again(store: Store, size, chunk_size, epoch) -> None:
+def test_log_grows_in_place_at_any_size_unless_it_was_recreated(
+    store: Store, size, chunk_size, epoch
+) -> None:
     _, path = get(store, LOG[:size], 1, metadata={FILE_EPOCH: "1"})
     with path.open("rb") as follower:
         new, _ = receive(

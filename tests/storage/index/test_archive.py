@@ -32,7 +32,7 @@ def test_archived_records_are_not_restored_but_can_be_read(tmp_path: Path, monke
         assert [store.archive.record(one.hash) for one in records] == records
 
 
-def test_later_record_or_rival_ends_the_entry(tmp_path: Path) -> None:
+def test_later_or_conflicting_record_ends_the_entry(tmp_path: Path) -> None:
     first, later = [ended("a"), ended("b")], [ended("a", 3), ended("b", stamp=5)]
     with Store.open(tmp_path) as store:
         archive(store, *first)

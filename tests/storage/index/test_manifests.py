@@ -63,8 +63,8 @@ def test_chunks_are_found_whatever_versions_come_and_go(tmp_path: Path) -> None:
         held: dict[bytes, Manifest] = {}
         rows: list[int] = []
         for _ in range(60):
-            for place in rng.sample(range(len(hashes)), rng.choice((0, 3, 40, 1300))):
-                hashes[place] = rng.choice(hashes) if rng.random() < 0.2 else rng.randbytes(32)
+            for position in rng.sample(range(len(hashes)), rng.choice((0, 3, 40, 1300))):
+                hashes[position] = rng.choice(hashes) if rng.random() < 0.2 else rng.randbytes(32)
             del hashes[rng.randrange(1900, 2500) :]
             hashes += [rng.randbytes(32) for _ in range(2500 - len(hashes))]
             manifest = Manifest(2500 * 4096, 4096, b"".join(hashes))
@@ -76,8 +76,8 @@ def test_chunks_are_found_whatever_versions_come_and_go(tmp_path: Path) -> None:
                 del held[gone]
                 manifests.drop(database, gone)
             asked = [one.chunk_hash(rng.randrange(2500)) for one in held.values() for _ in range(20)]
-            for hash_, places in manifests.find_chunks(database, asked, b"").items():
-                assert all(held[root].chunk_hash(index) == hash_ for root, index in places)
+            for hash_, positions in manifests.find_chunks(database, asked, b"").items():
+                assert all(held[root].chunk_hash(index) == hash_ for root, index in positions)
                 asked = [other for other in asked if other != hash_]
             assert asked == []
             rows.append(database.execute("SELECT count(*) FROM chunk_pages").fetchone()[0])
@@ -145,12 +145,12 @@ def test_small_stored_manifest_is_loaded_once_for_all_its_chunks(tmp_path) -> No
         assert not cache.has_chunk(OTHER.root, 1, OTHER.chunk_hash(1))
 
 
-def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -> None:
+def test_spans_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -> None:
     rng, count = random.Random(2), manifests.SPARSE_FROM + 1
     hashes = [rng.randbytes(32) for _ in range(count)]
     first = Manifest(count * 4096, 4096, b"".join(hashes))
-    for place in rng.sample(range(count - 1), 300):
-        hashes[place] = rng.randbytes(32)
+    for position in rng.sample(range(count - 1), 300):
+        hashes[position] = rng.randbytes(32)
     second = Manifest(count * 4096, 4096, b"".join(hashes))
 
     def rows(database) -> int:
@@ -160,13 +160,15 @@ def test_runs_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) -
     def work(database) -> None:
         manifests.drop(database, first.root)
         assert rows(database) < count / 50
-        places = range(4500, 9000)
-        run = [hashes[place] for place in places]
+        positions = range(4500, 9000)
+        span = [hashes[position] for position in positions]
         unknown = [rng.randbytes(32) for _ in range(100_000)]
-        assert manifests.worth_searching(database, run[:1000] + unknown)
+        assert manifests.worth_searching(database, span[:1000] + unknown)
         assert not manifests.worth_searching(database, unknown)
-        assert manifests.find_chunks(database, run, b"") == {hashes[at]: [(second.root, at)] for at in places}
-        assert manifests.find_chunks(database, run, second.root) == {}
+        assert manifests.find_chunks(database, span, b"") == {
+            hashes[at]: [(second.root, at)] for at in positions
+        }
+        assert manifests.find_chunks(database, span, second.root) == {}
         manifests.drop(database, second.root)
         assert rows(database) == 0
 
@@ -213,8 +215,8 @@ def test_delta_chains_restore_every_version_under_random_drops(tmp_path, monkeyp
             older = held[-1] if rng.random() < 0.8 else rng.choice(held)
             count = older.chunk_count + rng.choice((0, 1, 20, -20, -50, 50))
             hashes = bytearray((older.hashes + rng.randbytes(32 * 50))[: 32 * count])
-            for place in rng.sample(range(count), rng.choice((1, 9, 9, 40) * 8 + (900,))):
-                hashes[32 * place : 32 * place + 32] = rng.randbytes(32)
+            for position in rng.sample(range(count), rng.choice((1, 9, 9, 40) * 8 + (900,))):
+                hashes[32 * position : 32 * position + 32] = rng.randbytes(32)
             held.append(Manifest(count * 4096, 4096, hashes))
             for page in manifests.put(database, held[-1], older):
                 manifests.put_chunks(database, page)

@@ -10,7 +10,7 @@ import pytest
 
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files import disk
-from ringgossip.storage.files.disk import open_inside, place_inside
+from ringgossip.storage.files.disk import open_inside, resolve_inside
 from ringgossip.storage.store import Store
 
 
@@ -40,7 +40,7 @@ def test_files_and_links_that_stay_inside_are_opened(shared: Path) -> None:
     (shared.parent / "link").symlink_to(shared)
     linked = shared.parent / "link"
     assert content(open_inside(linked, linked / "best.pth", os.O_RDONLY)) == b"ours"
-    assert place_inside(shared, shared / "best.pth")[0] == shared.resolve() / "deep/real.pth"
+    assert resolve_inside(shared, shared / "best.pth")[0] == shared.resolve() / "deep/real.pth"
 
 
 @pytest.mark.parametrize("target", ["../secret", "/etc/passwd", "deep/../../secret", "."])
@@ -49,7 +49,7 @@ def test_links_that_lead_out_are_refused_in_one_line(shared: Path, target: str) 
     with pytest.raises(ArtifactRefused, match="leads out of the shared folder"):
         open_inside(shared, shared / "evil.pth", os.O_RDONLY)
     with pytest.raises(ArtifactRefused, match="leads out of the shared folder"):
-        place_inside(shared, shared / "evil.pth")
+        resolve_inside(shared, shared / "evil.pth")
 
 
 def test_symlink_swapped_between_resolve_and_open_is_not_followed(

@@ -88,7 +88,7 @@ def test_torn_wal_ends_where_sqlite_ends_it(database):
         assert content(database.state(confirmed=False)) == database.recovered()
 
 
-def test_wal_that_was_cut_short_is_read_anew(database):
+def test_wal_that_was_truncated_is_read_anew(database):
     database.run(INSERT)
     database.state()
     os.ftruncate(database.wal, os.fstat(database.wal).st_size - 100)
