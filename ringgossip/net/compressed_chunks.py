@@ -71,7 +71,7 @@ class CompressedChunks:
             if found is not None:
                 self._known.move_to_end(key)
                 self._used = True
-        # A received run is cached too if it only looks encoded, like the start of a .zst file.
+        # A received span is cached too if it only looks encoded, like the start of a .zst file.
         return found if found is not None and len(found) <= chunk.length else None
 
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:

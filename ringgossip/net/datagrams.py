@@ -19,7 +19,7 @@ import trio
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address
 from ringgossip.net.core_host import CoreHost
-from ringgossip.net.ports import plain_address, socket_place
+from ringgossip.net.ports import plain_address, socket_address
 from ringgossip.net.sockets import Resolver
 from ringgossip.wire.codec import UnknownMessage, decode, encode
 from ringgossip.wire.messages import DialMe, Message
@@ -69,19 +69,19 @@ class Datagrams:
             await trio.lowlevel.wait_readable(self._socket)
             for _ in range(MAX_AT_ONCE):
                 try:
-                    count, place = self._socket.recvfrom_into(self._buffer)
+                    count, sockaddr = self._socket.recvfrom_into(self._buffer)
                 except BlockingIOError:
                     break
                 except OSError:
                     continue  # An ICMP error for an earlier packet, which is simply lost.
                 try:
-                    self._received(memoryview(self._buffer)[:count], place)
+                    self._received(memoryview(self._buffer)[:count], sockaddr)
                 except Exception as error:
-                    self._host.contain(f"a datagram from {place[0]}", error)
+                    self._host.contain(f"a datagram from {sockaddr[0]}", error)
 
-    def _received(self, packet: memoryview, place: tuple[object, ...]) -> None:
+    def _received(self, packet: memoryview, sockaddr: tuple[object, ...]) -> None:
         host, now = self._host, trio.current_time()
-        source = plain_address(place)
+        source = plain_address(sockaddr)
         host.count("datagram_bytes_received", len(packet))
         host.count("datagrams_received")
         try:
@@ -128,14 +128,14 @@ class Datagrams:
             self._host.count("datagrams_unsent")
             return
         try:
-            place = socket_place(Address(host, port), self._socket.family)
+            sockaddr = socket_address(Address(host, port), self._socket.family)
             if self._unsent:
                 raise BlockingIOError  # Queue it behind the waiting packets.
-            self._socket.sendto(packet, place)
+            self._socket.sendto(packet, sockaddr)
         except BlockingIOError:
             if len(self._unsent) == MAX_UNSENT:
                 self._host.count("datagrams_unsent")
-            self._unsent.append((packet, place))
+            self._unsent.append((packet, sockaddr))
             self._has_unsent.set()
             return
         except (OSError, OverflowError):
@@ -151,8 +151,8 @@ class Datagrams:
             await trio.lowlevel.wait_writable(self._socket)
             waiting, self._unsent = self._unsent, deque(maxlen=MAX_UNSENT)
             self._has_unsent = trio.Event()
-            for packet, place in waiting:
-                self._send_to(packet, plain_address(place).host, place[1])
+            for packet, sockaddr in waiting:
+                self._send_to(packet, plain_address(sockaddr).host, sockaddr[1])
 
 
 def _clock_offset() -> float:

@@ -34,8 +34,7 @@ class ChunkWriter(Protocol):
         Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
         it is wrong, and None if its delta base can no longer be read.
 
-        Longer data is a span. Raises `SpanDamaged` if chunks of it are wrong, and `StoreError` on a disk
-        error.
+        Longer data is a span. Raises `SpanDamaged` if it has wrong chunks, and `StoreError` on a disk error.
         """
 
 

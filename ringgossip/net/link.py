@@ -546,9 +546,9 @@ class Link:
                     return False
                 reader.body_received(count)
             return True
-        place = self._arriving.data[piece.offset : piece.offset + piece.length]
-        place[: len(early)] = early
-        rest = place[len(early) :]
+        view = self._arriving.data[piece.offset : piece.offset + piece.length]
+        view[: len(early)] = early
+        rest = view[len(early) :]
         count = await self._stream.receive_all_into(rest)
         if count:
             reader.body_received(count)

@@ -99,7 +99,7 @@ class AcceptLimiter:
                 await self._left.wait()
 
     @contextmanager
-    def place(self) -> Iterator[trio.CancelScope]:
+    def slot(self) -> Iterator[trio.CancelScope]:
         """Run a handshake in a scope that is cancelled if it is slow while all slots are taken."""
         with trio.CancelScope() as scope:
             self._under_way[scope] = trio.current_time()
@@ -305,7 +305,7 @@ class Links:
         while True:
             await limiter.wait_for_room()
             try:
-                accepted, place = sock.accept()
+                accepted, sockaddr = sock.accept()
             except BlockingIOError:
                 # Wait only when the queue is empty; one loop iteration per connection would be slow.
                 await trio.lowlevel.wait_readable(sock)
@@ -315,7 +315,7 @@ class Links:
                     self._starved(error)
                 await trio.sleep(0.1 if error.errno in _NO_MORE_FILES else 0.0)
                 continue
-            address = plain_address(place)
+            address = plain_address(sockaddr)
             if not limiter.enter(address.host, trio.current_time()):
                 accepted.close()
                 self._host.count("connections_turned_away")
@@ -341,7 +341,7 @@ class Links:
             "its handshake was too slow while others were waiting", stranger=False
         )
         try:
-            with limiter.place():
+            with limiter.slot():
                 if await self._is_bulk(sock):
                     opened = await self._accept_bulk(sock)
                 elif web is not None:

@@ -10,9 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from ringgossip.net.buffers import (
-    BufferPool,
-)
+from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks, OlderChunks
 from ringgossip.net.inbox import describe_failure
 from ringgossip.net.thread_pools import Workers

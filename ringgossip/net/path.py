@@ -1,9 +1,8 @@
 """The network path under a link: its round-trip time, and whether it drops large packets.
 
-A *path MTU black hole* (RFC 2923) drops packets that are too large for a tunnel without sending the ICMP
-error, so TCP retransmits them for ever. Linux works around it only if the administrator has set
-`tcp_mtu_probing`. The MSS of an open connection cannot be lowered, so the link is opened again with a
-small one.
+A path MTU black hole (RFC 2923) drops packets that are too large for a tunnel without sending the ICMP error,
+so TCP retransmits them for ever. Linux works around it only if the administrator has set `tcp_mtu_probing`.
+The MSS of an open connection cannot be lowered, so the link is opened again with a small one.
 """
 
 import math

@@ -30,7 +30,7 @@ class Ports:
 def open_tcp(listen: Address, key: str) -> socket.socket:
     """Open a non-blocking TCP listener for the node.yaml setting `key`. Raises `OperationFailed`."""
     try:
-        [family, _, _, _, place] = socket.getaddrinfo(
+        [family, _, _, _, sockaddr] = socket.getaddrinfo(
             listen.host, listen.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
         sock = socket.socket(family, socket.SOCK_STREAM)
@@ -40,7 +40,7 @@ def open_tcp(listen: Address, key: str) -> socket.socket:
             if family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.bind(place)
+            sock.bind(sockaddr)
             sock.listen(_BACKLOG)
         except OSError:
             sock.close()
@@ -71,7 +71,7 @@ def open_ports(listen: Address) -> Ports:
 
 
 def _open(listen: Address) -> Ports:
-    [family, _, _, _, place] = socket.getaddrinfo(
+    [family, _, _, _, sockaddr] = socket.getaddrinfo(
         listen.host, listen.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )[0]
     tcp = socket.socket(family, socket.SOCK_STREAM)
@@ -86,9 +86,9 @@ def _open(listen: Address) -> Ports:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         with contextlib.suppress(OSError):  # Linux caps the size; other systems refuse too large a value.
             udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _UDP_BUFFER)
-        tcp.bind(place)
+        tcp.bind(sockaddr)
         port = tcp.getsockname()[1]
-        udp.bind((place[0], port, *place[2:]))
+        udp.bind((sockaddr[0], port, *sockaddr[2:]))
         tcp.listen(_BACKLOG)
     except OSError:
         tcp.close()
@@ -97,13 +97,13 @@ def _open(listen: Address) -> Ports:
     return Ports(tcp, udp, Address(listen.host, port))
 
 
-def plain_address(place: tuple[object, ...]) -> Address:
+def plain_address(sockaddr: tuple[object, ...]) -> Address:
     """Convert a socket address to an `Address`, unwrapping IPv4-mapped IPv6 addresses."""
-    host = str(place[0])
-    return Address(host.removeprefix("::ffff:") if "." in host else host, int(str(place[1])))
+    host = str(sockaddr[0])
+    return Address(host.removeprefix("::ffff:") if "." in host else host, int(str(sockaddr[1])))
 
 
-def socket_place(address: Address, family: int) -> tuple[str, int]:
+def socket_address(address: Address, family: int) -> tuple[str, int]:
     """Convert to a socket address for `family`; raise `OSError` if that family cannot reach it."""
     six = ":" in address.host
     if family == socket.AF_INET and six:

@@ -132,8 +132,8 @@ class SendLedger:
         flight = self._flights.setdefault(connection, _Flight(now))
         flight.segments[self._number] = segment
         flight.size += length
-        place = body.chunk.request, body.chunk.index, body.total, length, offset
-        return Head(*place, self._number, body.serial, self._floor(), whole)
+        position = body.chunk.request, body.chunk.index, body.total, length, offset
+        return Head(*position, self._number, body.serial, self._floor(), whole)
 
     def acknowledged(self, numbers: Iterable[int], now: float) -> int:
         """Take acknowledgements; return how many bytes are new to the receiver. Ignores unknown numbers."""

@@ -19,15 +19,15 @@ from ringgossip.net.thread_pools import Workers
 # --- connecting and reading -------------------------------------------------------------------
 
 
-async def connect(place: Address, mss: int = 0) -> socket.socket:
+async def connect(address: Address, mss: int = 0) -> socket.socket:
     """Return a socket that is connected to an IP address, or raise `OSError`. `mss` limits its packets."""
-    sock = socket.socket(socket.AF_INET6 if ":" in place.host else socket.AF_INET, socket.SOCK_STREAM)
+    sock = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)
         if mss:
             limit_mss(sock, mss)
         try:
-            sock.connect(place)
+            sock.connect(address)
         except BlockingIOError:
             await trio.lowlevel.wait_writable(sock)
             problem = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)

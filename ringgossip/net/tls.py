@@ -294,9 +294,9 @@ class Handshaker:
         except PeerMisbehaved as error:
             return Refused(str(error), stranger=True, foreign=True)
         except OSError as error:
-            place = str(address) if rejected_server_name(error) else ""
-            foreign = bool(place) or isinstance(error, ssl.SSLCertVerificationError)
-            return Refused(self._why(error), _is_verdict(error), keyless=place, foreign=foreign)
+            where = str(address) if rejected_server_name(error) else ""
+            foreign = bool(where) or isinstance(error, ssl.SSLCertVerificationError)
+            return Refused(self._why(error), _is_verdict(error), keyless=where, foreign=foreign)
         return Verified(stream, FrameReader(_MAX_HANDSHAKE_FRAME), certificate)
 
     async def _exchange_proofs(self, verified: Verified, server: bool) -> Verified | Refused:

@@ -147,7 +147,7 @@ class _Site:
     pages: Pages
     check: HostCheck
     note_fault: NoteFault
-    places: Slots
+    slots: Slots
 
 
 class StatusPort(NamedTuple):
@@ -211,7 +211,7 @@ async def serving_pages(
 async def _accept(
     listener: trio.SocketListener, site: _Site, scope: trio.CancelScope, nursery: trio.Nursery
 ) -> None:
-    open_slots = site.places
+    open_slots = site.slots
     async with listener:
         with scope:
             while True:
@@ -232,7 +232,7 @@ async def _accept(
 
 async def _connection(stream: trio.SocketStream, site: _Site, slot: trio.CancelScope) -> None:
     ends = trio.current_time() + _CONNECTION_SECONDS
-    open_slots = site.places
+    open_slots = site.slots
 
     def on_idle() -> None:
         if slot in open_slots:

@@ -62,7 +62,7 @@ async def test_slowest_handshake_is_cancelled_when_others_wait(
 
     async def silent(number: int, host: str) -> None:
         assert limiter.enter(host, trio.current_time())
-        with limiter.place() as scope:
+        with limiter.slot() as scope:
             await trio.sleep(5)
         if scope.cancelled_caught:
             cut_off.append(number)

@@ -163,7 +163,7 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
         assert bob.core.told("chunk_bad") == [(8, 4001)]
         assert bob.core.told("discarded") == [(8, 4002)]
         assert {4000, 4002, 4003} <= bob.chunks.written.keys() and 4001 not in bob.chunks.written
-        assert [place for _, place, _ in bob.core.told("chunk_stored") if place >= 4000] == [4000, 4003]
+        assert [index for _, index, _ in bob.core.told("chunk_stored") if index >= 4000] == [4000, 4003]
         assert bob.receiving.used == alice.sending.used == 0
 
 

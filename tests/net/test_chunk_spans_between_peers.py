@@ -1,4 +1,4 @@
-"""Runs between real peers, on each kind of connection."""
+"""Spans of chunks between real peers, on each kind of connection."""
 
 import socket
 from pathlib import Path

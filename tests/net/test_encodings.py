@@ -89,7 +89,7 @@ def test_cached_chunk_that_only_looks_encoded_is_sent_intact(start: bytes) -> No
     assert bytes(outbox.take().data) == content
 
 
-def test_run_that_only_looks_encoded_is_not_taken_for_its_first_chunk() -> None:
+def test_span_that_only_looks_encoded_is_not_taken_for_its_first_chunk() -> None:
     cache = CompressedChunks()
     cache.keep(FAST_LINK.root, 0, FAST_LINK.base, bytes.fromhex("28b52ffd") + bytes(FAST_LINK.length))
     assert cache.get(FAST_LINK) is None

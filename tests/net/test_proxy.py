@@ -70,8 +70,8 @@ async def test_a_link_and_its_second_connection_go_through_the_proxy(nodes, host
     with SocksProxy({host: "127.0.0.1"}) as proxy:
         async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
             use_proxy(alice, f"socks5://127.0.0.1:{proxy.port}", alone=True)
-            place = Address(host, bob.address.port)
-            alice.perform([Dial(place, bob.peer_id)])
+            target = Address(host, bob.address.port)
+            alice.perform([Dial(target, bob.peer_id)])
             await alice.core.until("link_opened")
             [link] = alice.links.all()
             assert link.way is not None and (link.way.route.name, link.way.failed) == ("proxy", {})
@@ -80,19 +80,19 @@ async def test_a_link_and_its_second_connection_go_through_the_proxy(nodes, host
                 alice.perform([alice.give(bob, request=1, index=index, data=body)])
             await bob.core.until("chunk_stored", len(bodies))
             assert bob.chunks.written == bodies
-            assert set(proxy.asked) == {tuple(place)}
+            assert set(proxy.asked) == {tuple(target)}
 
 
 async def test_a_proxy_may_want_a_name_and_a_password(nodes) -> None:
     with SocksProxy({"100.64.0.7": "127.0.0.1"}, login=("anna", "p@ss")) as proxy:
         async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
-            place = Address("100.64.0.7", bob.address.port)
+            target = Address("100.64.0.7", bob.address.port)
             for login, why in (("", "requires a login"), ("anna:wrong@", "rejected the user name")):
                 route = ProxyRoute(Proxy.parse(f"socks5://{login}127.0.0.1:{proxy.port}"), alice.resolver)
                 with pytest.raises(OSError, match=why):
-                    await route.open(Dial(place, None))
+                    await route.open(Dial(target, None))
             use_proxy(alice, f"socks5://anna:p%40ss@127.0.0.1:{proxy.port}", alone=True)
-            alice.perform([Dial(place, bob.peer_id)])
+            alice.perform([Dial(target, bob.peer_id)])
             await alice.core.until("link_opened")
 
 
@@ -160,12 +160,12 @@ async def test_peers_link_through_a_proxy_and_return_to_the_direct_route(
 
     async with open_runtime_peer(config("bob")) as bob:
         # Nothing listens at this loopback address; the proxy maps it to bob.
-        place = Address("127.77.0.1", bob.address.port)
-        with SocksProxy({place.host: "127.0.0.1"}) as proxy:
+        target = Address("127.77.0.1", bob.address.port)
+        with SocksProxy({target.host: "127.0.0.1"}) as proxy:
             way = Proxy(Address("127.0.0.1", proxy.port))
             closed = (Address("127.77.0.2", 9),)  # Else bob may dial alice too, and his link may stay.
             async with open_runtime_peer(
-                config("alice", seeds=(place,), proxy=way, advertise=closed)
+                config("alice", seeds=(target,), proxy=way, advertise=closed)
             ) as alice:
                 file = tmp_path / "model.pth"
                 file.write_bytes(os.urandom(3 << 20))
@@ -176,7 +176,7 @@ async def test_peers_link_through_a_proxy_and_return_to_the_direct_route(
                 assert re.search(r"bob +proxy +direct: connection refused", _text(alice.status()))
                 told = alice.explain("models/alice/model.pth", "bob").sentence
                 assert told.endswith("bob is reached by proxy (direct: connection refused).")
-                opening = TcpOnly(place.host, place.port, ("127.0.0.1", place.port))
+                opening = TcpOnly(target.host, target.port, ("127.0.0.1", target.port))
                 try:
                     await until_async(
                         lambda: [link["route"] for link in alice.status()["links"]] == ["direct"]

@@ -30,7 +30,7 @@ class Detour:
     def rank(self, dial: Dial) -> int | None:
         return self._rank
 
-    def place(self, dial: Dial) -> Address:
+    def target(self, dial: Dial) -> Address:
         return dial.address
 
     async def open(self, dial: Dial) -> socket.socket:

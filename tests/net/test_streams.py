@@ -146,13 +146,13 @@ async def test_threads_end_with_the_last_connection_and_return_with_the_next(nod
 
 
 @pytest.mark.parametrize(
-    ("limit", "count"), [("per_peer", 1), ("per_peer", 3), ("total", 2), ("card", 4), ("their total", 2)]
+    ("limit", "count"), [("per_peer", 1), ("per_peer", 3), ("total", 2), ("announced", 4), ("their total", 2)]
 )
 async def test_the_limits_of_both_sides_hold(nodes, monkeypatch, limit, count):
     async with far_pair(nodes, monkeypatch) as (alice, bob):
         if limit == "per_peer":
             alice.links._budget.settings = Streams(per_peer=count)
-        elif limit == "card":
+        elif limit == "announced":
             alice.core.streams = count
         else:
             (alice if limit == "total" else bob).links._budget.total = count

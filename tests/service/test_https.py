@@ -351,8 +351,8 @@ async def test_file_changed_during_download_is_truncated_not_corrupted(config: M
         answer = await trio.to_thread.run_sync(visitor.open, path, headers)
         begun = await trio.to_thread.run_sync(answer.read, 1000)
         copy = peer.config.data / "replicas" / "models" / "alice" / "model.pth"
-        for place in {file, copy if copy.exists() else file}:
-            with place.open("r+b") as written:
+        for stored in {file, copy if copy.exists() else file}:
+            with stored.open("r+b") as written:
                 written.write(bytes(len(data)))
         with pytest.raises(IncompleteRead) as broken:
             await trio.to_thread.run_sync(answer.read)

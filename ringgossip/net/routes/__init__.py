@@ -39,7 +39,7 @@ class Route(Protocol):
     def rank(self, dial: Dial) -> int | None:
         """Return the route's cost (the lowest is tried first), or None if it cannot reach this peer."""
 
-    def place(self, dial: Dial) -> Hashable:
+    def target(self, dial: Dial) -> Hashable:
         """Return the destination key under which failures are remembered."""
 
     async def open(self, dial: Dial) -> socket.socket:
@@ -89,8 +89,8 @@ class Ranking:
         return {
             each.name: breaker.reason
             for each in self._below(route, dial)
-            for place in (each.place(dial), None)
-            if (breaker := self._breakers.get((each.name, place))) is not None
+            for target in (each.target(dial), None)
+            if (breaker := self._breakers.get((each.name, target))) is not None
         }
 
     def _below(self, route: Route, dial: Dial) -> list[Route]:
@@ -100,19 +100,19 @@ class Ranking:
         return sorted((each for each in self._routes if price(each) < price(route)), key=price)
 
     def _held(self, route: Route, dial: Dial, now: float) -> tuple[bool, bool]:
-        places = (None, route.place(dial))
-        itself, there = (self._open_breaker(route, place, now) is not None for place in places)
+        targets = (None, route.target(dial))
+        itself, there = (self._open_breaker(route, target, now) is not None for target in targets)
         return itself, there
 
-    def _open_breaker(self, route: Route, place: Hashable | None, now: float) -> Breaker | None:
-        breaker = self._breakers.get((route.name, place)) if self._breakers else None
+    def _open_breaker(self, route: Route, target: Hashable | None, now: float) -> Breaker | None:
+        breaker = self._breakers.get((route.name, target)) if self._breakers else None
         return breaker if breaker is not None and now < breaker.until else None
 
     def why_resting(self, route: Route, dial: Dial, now: float) -> str:
         """Return why a route is being skipped; empty if it is not."""
         if not route.rests:
             return ""
-        found = self._open_breaker(route, None, now) or self._open_breaker(route, route.place(dial), now)
+        found = self._open_breaker(route, None, now) or self._open_breaker(route, route.target(dial), now)
         return "" if found is None else found.reason
 
     def resting(self, dial: Dial, now: float) -> dict[str, str]:
@@ -124,13 +124,13 @@ class Ranking:
         """Close a route's breakers, because it reached a member."""
         if self._breakers:
             self._breakers.pop((route.name, None), None)
-            self._breakers.pop((route.name, route.place(dial)), None)
+            self._breakers.pop((route.name, route.target(dial)), None)
 
     def failed(self, route: Route, dial: Dial, reason: str, now: float, itself: bool = False) -> bool:
         """Record a failure to reach the peer, or of the route `itself`; return whether it is the first."""
         if len(self._routes) == 1:
             return False
-        key = (route.name, None if itself else route.place(dial))
+        key = (route.name, None if itself else route.target(dial))
         breaker = breaker_for(self._breakers, key, _MAX_BREAKERS)
         breaker.failed(reason, now, Backoff(FIRST_PAUSE, route.max_cooldown))
         return breaker.failures == 1

@@ -33,7 +33,7 @@ class DirectRoute:
         """Rank first, except behind the proxy for Tailscale addresses."""
         return 10
 
-    def place(self, dial: Dial) -> Address:
+    def target(self, dial: Dial) -> Address:
         """Track failures per address."""
         return dial.address
 
@@ -41,8 +41,8 @@ class DirectRoute:
         """Resolve the host name and connect."""
         try:
             with trio.fail_after(CONNECT_TIMEOUT):
-                place = await self._resolver.find(dial.address)
-                return await connect(place, self._black_holes.mss(place.host, trio.current_time()))
+                resolved = await self._resolver.find(dial.address)
+                return await connect(resolved, self._black_holes.mss(resolved.host, trio.current_time()))
         except trio.TooSlowError:
             raise OSError("connection timed out") from None
 
@@ -67,13 +67,13 @@ class HttpsRoute:
         self._carrier = carrier
         self._port_of = port_of
 
-    def place(self, dial: Dial) -> Address | None:
+    def target(self, dial: Dial) -> Address | None:
         port = None if dial.peer is None else self._port_of(dial.peer)
         return None if port is None else Address(dial.address.host, port)
 
     def rank(self, dial: Dial) -> int | None:
         """Rank just after the carrier."""
-        rank = None if self.place(dial) is None else self._carrier.rank(self._at_https_port(dial))
+        rank = None if self.target(dial) is None else self._carrier.rank(self._at_https_port(dial))
         return None if rank is None else rank + 2
 
     async def open(self, dial: Dial) -> socket.socket:
@@ -83,7 +83,7 @@ class HttpsRoute:
         return await self._carrier.open_parallel(self._at_https_port(dial), first)
 
     def _at_https_port(self, dial: Dial) -> Dial:
-        address = self.place(dial)
+        address = self.target(dial)
         if address is None:
             raise OSError("it has no HTTPS port any more")
         return Dial(address, dial.peer)

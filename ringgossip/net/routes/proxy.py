@@ -66,7 +66,7 @@ class ProxyRoute:
             return None
         return 5 if is_private_network(dial.address.host) else 20
 
-    def place(self, dial: Dial) -> Address:
+    def target(self, dial: Dial) -> Address:
         """Track failures per address."""
         return dial.address
 

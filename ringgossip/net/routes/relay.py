@@ -275,7 +275,7 @@ class RelayRoute:
             return None
         return 40 if self._helpers(dial.peer) else None
 
-    def place(self, dial: Dial) -> PeerId | None:
+    def target(self, dial: Dial) -> PeerId | None:
         """Track failures per member, whatever its address."""
         return dial.peer
 

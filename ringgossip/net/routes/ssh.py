@@ -88,7 +88,7 @@ class SshRoute:
         too_early = dial.peer is not None and not dial.last_resort
         return None if too_early or self._host(dial) is None else 30
 
-    def place(self, dial: Dial) -> str:
+    def target(self, dial: Dial) -> str:
         """Track failures per node, whatever its advertised address."""
         host = self._host(dial)
         return dial.address.host if host is None else host.node
