@@ -108,11 +108,8 @@ class BucketDriver:
 
         def failed(error: Exception) -> None:
             self._faults.note(f"the bucket's job {type(job).__name__}", error)
-            done(
-                Failed(
-                    FailureSource.LOCAL, f"{type(error).__name__} in ringgossip; its log has the traceback"
-                )
-            )
+            why = f"{type(error).__name__} in ringgossip; its log has the traceback"
+            done(Failed(FailureSource.LOCAL, why))
 
         def copied(chunks: int) -> None:
             assert isinstance(job, FetchChunks)

@@ -38,9 +38,7 @@ _RETRY_SECONDS: Final = 60.0  # Delay before retrying a snapshot that could not 
 _QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
 
-SourceEntry = tuple[
-    str | int, ...
-]  # origin, name, version, epoch, path; size and mtime if the file is verified
+SourceEntry = tuple[str | int, ...]  # origin, name, version, epoch, path; size and mtime if it is verified
 
 
 def _epoch(record: Record) -> str:

@@ -269,7 +269,7 @@ class DiskEffects:
 
         def read() -> list[Page]:
             pages = self._store.pages(root, effect.pages)
-            bases = [(*place, hash_) for place, hash_ in zip(effect.pages, effect.bases, strict=False)]
+            bases = [(*position, hash_) for position, hash_ in zip(effect.pages, effect.bases, strict=False)]
             older = self._store.find_pages(bases, root, effect.related_only) if bases else {}
             if not effect.related_only:
                 older = self._overwritten_pages.bases(effect.bases, pages, older)
@@ -449,10 +449,10 @@ class DiskEffects:
     def send_location(self, effect: SendLocation) -> None:
         """Send a peer the path of our copy on the shared disk."""
         path = None if effect.record is None else self._store.path_of(effect.record)
-        place = self._shared.place_of(path)
+        relative = self._shared.relative_path(path)
         # A path that is not printable, or too long for a message, is sent as empty.
-        sendable = place.isprintable() and len(place.encode(errors="replace")) <= 4096
-        self._perform([Send(effect.peer, SharedPath(effect.entry, place if sendable else ""), LINK)])
+        sendable = relative.isprintable() and len(relative.encode(errors="replace")) <= 4096
+        self._perform([Send(effect.peer, SharedPath(effect.entry, relative if sendable else ""), LINK)])
 
     def check_location(self, effect: CheckLocation) -> None:
         """Check that another member's file on the shared disk is readable here and matches its record."""

@@ -1,7 +1,7 @@
 """Watch the authors that are gone, for `retire --gone-for` and for the advice of `status`.
 
 `protocol/membership/absences.py` has the rules. The absences survive a restart in `absences.json`; without
-that file they begin again.
+that file they are counted from zero.
 """
 
 import json

@@ -182,8 +182,10 @@ async def watch_sources(engine: Engine, is_needed: Callable[[Record], bool]) -> 
 def _unlisted_reasons_of_damaged(engine: Engine) -> dict[Record, Unlisted]:
     """Return how each version that awaits its repair has ended. A replica waits for any listed version."""
     store, query = engine.store, engine.core.query
-    ends = {record: query.unlisted(query.record(record.key) or record) for record in store.awaiting_repair()}
-    return ends | {record: query.version_state(record) for record in store.changed_predecessors()}
+    reasons = {
+        record: query.unlisted(query.record(record.key) or record) for record in store.awaiting_repair()
+    }
+    return reasons | {record: query.version_state(record) for record in store.changed_predecessors()}
 
 
 def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str]:

@@ -249,8 +249,8 @@ def _open_https(
     config: PeerConfig, address: Address, credentials: Credentials, warn: Callable[[Problem], None]
 ) -> HttpsPort | None:
     """Open the `chunks:` port, or warn and return None: replication works without it."""
-    names = [config.node, socket.gethostname(), *(place.host for place in config.advertise)]
-    names += [place.host for place in own_addresses(address)]
+    names = [config.node, socket.gethostname(), *(one.host for one in config.advertise)]
+    names += [one.host for one in own_addresses(address)]
     web = load_web_identity(config.data, credentials.authority, names)
     try:
         sock = open_tcp(address, "chunks")

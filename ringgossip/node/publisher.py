@@ -123,28 +123,28 @@ class Publisher:
             for earlier in held.enter_context(self._queue_for([(each.kind, each.name) for each in batch])):
                 await earlier.wait()
             jobs = one_by_one([partial(self._begin, each, held) for each in batch])
-            ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
-            read = await readers.call(partial(self._read_all, [jobs[place] for place in ready]), self.discard)
+            ready = [index for index, job in enumerate(jobs) if not isinstance(job, Exception)]
+            read = await readers.call(partial(self._read_all, [jobs[index] for index in ready]), self.discard)
             found: dict[int, Any] = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
-            prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
+            prepared = {index: one for index, one in found.items() if isinstance(one, Prepared)}
             await self._wait_for_predecessors(batch, read)
             is_save = batch[0].earlier is not None
             if is_save and len(prepared) < len(batch):
                 self.discard(read)
                 found |= dict.fromkeys(prepared, Unfinished("another file of its save cannot be published"))
                 return list(found.values())
-            for place, file in list(prepared.items()):
-                if (take_as_copy := batch[place].take_as_copy) and take_as_copy(file):
-                    self.discard([prepared.pop(place)])
-                    found[place] = OnlyACopy(file.root)
+            for index, file in list(prepared.items()):
+                if (take_as_copy := batch[index].take_as_copy) and take_as_copy(file):
+                    self.discard([prepared.pop(index)])
+                    found[index] = OnlyACopy(file.root)
             stated = self._statements(batch, list(prepared.values()))
             at = trio.current_time() if is_save else None
             questions = [
-                (partial(self._sign, file, batch[place], stated.get(file.name, NO_STATEMENT), at), file)
-                for place, file in prepared.items()
+                (partial(self._sign, file, batch[index], stated.get(file.name, NO_STATEMENT), at), file)
+                for index, file in prepared.items()
             ]
-            for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
-                found[place] = self._outcome(prepared[place], answer)
+            for index, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
+                found[index] = self._outcome(prepared[index], answer)
             return list(found.values())
 
     def _read_all(self, jobs: list[Callable[[], Prepared]]) -> list[Prepared | Exception]:
@@ -460,21 +460,21 @@ class Publisher:
         """
         engine, answers, answered = self._engine, dict[int, _Answer](), trio.Event()
 
-        def on_answer(place: int, answer: _Answer) -> None:
-            answers[place] = answer
+        def on_answer(index: int, answer: _Answer) -> None:
+            answers[index] = answer
             if len(answers) == len(questions):
                 answered.set()
             if isinstance(answer, PublishRefused) or answer.unchanged:
-                self.discard([questions[place][1]])
+                self.discard([questions[index][1]])
 
         with engine.together():
-            for place, (question, _) in enumerate(questions):
-                ticket = engine.pending.add(partial(on_answer, place))
+            for index, (question, _) in enumerate(questions):
+                ticket = engine.pending.add(partial(on_answer, index))
                 engine.perform(question(ticket, trio.current_time()))
         if questions:
             with trio.move_on_at(deadline):
                 await answered.wait()
-        return [answers.get(place) for place in range(len(questions))]
+        return [answers.get(index) for index in range(len(questions))]
 
     def _outcome(self, prepared: Prepared, answer: _Answer | None) -> Outcome:
         if answer is None:

@@ -31,17 +31,17 @@ class SharedDisk:
         self._resolved = self._root.resolve()
         self._verified: dict[bytes, tuple[Path, Signature]] = {}
 
-    def place_of(self, path: Path | None) -> str:
+    def relative_path(self, path: Path | None) -> str:
         """Return `path` relative to the shared disk's root; empty if it is not on that disk."""
         for root in (self._resolved, self._root):
             if path is not None and path.is_relative_to(root):
                 return str(path.relative_to(root))
         return ""
 
-    def verify(self, record: Record, place: str) -> Path:
-        """Verify the copy at the relative path `place`, and return its local path. Raises `StoreError`."""
-        path = self._root / place
-        if place.startswith("/") or "\0" in place or ".." in Path(place).parts:
+    def verify(self, record: Record, relative: str) -> Path:
+        """Verify the copy at a path `relative` to the root; return its local path. Raises `StoreError`."""
+        path = self._root / relative
+        if relative.startswith("/") or "\0" in relative or ".." in Path(relative).parts:
             raise StoreError("its path leaves the shared disk")
         try:
             if record.is_folder:

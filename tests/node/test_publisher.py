@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 async def publishing(folder):
     """Yield a peer and a function that publishes a batch on it."""
     make_cluster(folder, "alice")
-    places = {"data": folder / "data", "credentials": folder / "alice", "listen": Address("127.0.0.1", 0)}
-    async with open_runtime_peer(PeerConfig(cluster=CLUSTER, node="alice", **places)) as peer:
+    settings = {"data": folder / "data", "credentials": folder / "alice", "listen": Address("127.0.0.1", 0)}
+    async with open_runtime_peer(PeerConfig(cluster=CLUSTER, node="alice", **settings)) as peer:
         readers, deadline = peer._engine.pools.publishers, trio.current_time() + 60
         publisher = peer.publish.__self__._publisher
         yield peer, lambda *batch: publisher.publish(batch, readers, deadline)

@@ -1,8 +1,8 @@
 """The journal and the private file copies of one shared folder, kept in `commits/` of the data folder.
 
 When `commit` returns, the program may overwrite its files, although no other node may have them yet. So the
-commit copies them first, as reflinks where possible. The *journal* is a JSON file with the state of the
-commits, from which a restarted peer goes on.
+commit copies them first, as reflinks where possible. A restarted peer goes on from the journal, a JSON file
+with the state of the commits.
 
 The store sends such a copy to other nodes, but treats it as a user's file and never deletes it: `tidy` does.
 Everything here blocks.

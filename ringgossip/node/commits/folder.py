@@ -1,18 +1,16 @@
 """One shared folder with `commits: true`: carry out `commit`, and scan for uncommitted changes.
 
-A trainer that shares `checkpoints` finishes a save, and runs `ringgossip commit checkpoints/run-1`. The
-*scope* of that commit is `run-1/`; the scope of the whole folder is the empty string. A commit
+A trainer that shares `checkpoints` finishes a save, and runs `ringgossip commit checkpoints/run-1`. The scope
+of that commit is `run-1/`; the scope of the whole folder is the empty string. A commit
 
 - scans its scope for changes;
-- makes *private copies* of the changed files, so that the program may overwrite them;
+- makes private copies of the changed files, so that the program may overwrite them;
 - is checked and written to a journal;
-- is *signed*: each file gets a *record*, the description of a version that other nodes can download. If an
-  earlier commit is still being downloaded (*in transit*), this happens after the call has returned.
+- is signed, so that other nodes can download its files. If an earlier commit is still being downloaded, this
+  happens after the call has returned.
 
-`Commits` makes the decisions, and `Sender` stores and signs. A name is *listed* in the cluster's catalog
-until it *ends*, by a withdrawal or by expiry.
-
-The periodic scans send and end nothing. They serve `status`, `drain`, `wait` and `expire`.
+`Commits` makes the decisions, and `Sender` stores and signs. The periodic scans send and end nothing: they
+serve `status`, `drain`, `wait` and `expire`.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
@@ -145,8 +143,8 @@ class CommittedFolder:
         """Scan, copy, store and sign one commit. The caller holds the scope's turn."""
         commits, top = self._commits, self.share.folder
         listing, commit = await self._scan(scope)
-        # Scans notice a change by the file's signature (size, times and inode). A rewrite within one tick of
-        # the file system's clock would not show, so do not return to the program before the next tick.
+        # A rewrite within one tick of the file system's clock would not show in a file's signature, so do not
+        # return to the program before the next tick.
         next_tick = (
             trio.current_time()
             + max((file.signature.tick for file in commit.files.values()), default=0) / 1e9
@@ -292,8 +290,7 @@ class CommittedFolder:
     async def _scan(self, scope: str) -> tuple[ScanResult, Commit]:
         """Scan a scope, and return its listing and the commit that its changes would make now.
 
-        The commit leaves out the files that `deliver:` has put there. It also leaves out *leftovers*: files
-        from before this peer's start, of which the cluster has a later version.
+        The commit leaves out leftovers, and the files that `deliver:` has put there.
         """
         await self._restored.wait()
         share = self.share

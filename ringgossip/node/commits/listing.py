@@ -1,10 +1,8 @@
 """List the files that a commit covers, as they are now. Everything here blocks.
 
-A trainer shares `checkpoints`, its *mirror*, and runs `ringgossip commit checkpoints/run-1`. The *scope* of
-that commit is `run-1/`. The scope of the whole mirror is the empty string.
-
-Most files are listed singly, as `run-1/step-100/model.pt`. A subfolder can instead be published as *one
-version*, with all its files as a single artifact. It is then listed with a slash, as `run-1/step-100/`.
+A trainer mirrors `checkpoints`, and commits the scope `run-1/`; that of the whole mirror is the empty string.
+Most files are listed singly, as `run-1/step-100/model.pt`. A subfolder that is published as one artifact is
+listed with a slash, as `run-1/step-100/`.
 """
 
 import os
@@ -113,7 +111,7 @@ def _add_link(share: ShareFolder, listing: ScanResult, link: str) -> None:
 
 def folder_state(share: ShareFolder, folder: Path) -> FileState | None:
     """Return the state of a folder that is one version; None if it has no file."""
-    # One signature (size, times and inode) for each file. Combined, they show a change to any of them.
+    # One signature for each file. Combined, they show a change to any of them.
     listing, signatures = list_folder(folder, KINDS[share.kind].chunk_size)
     if not signatures:
         return None

@@ -3,13 +3,11 @@
 Such a folder sends only the changes that the program commits. So it can differ from the cluster in four ways:
 
 - A trainer has saved `step-200.pt`, and has not committed it (`Report.changes`).
-- The commit is stored but not yet *signed*, which means published (`commits.waiting`), or it has failed. It
-  waits while the commit before it is *in transit*: another node is downloading the first replica.
-- The commit is signed (`commits.sent`), and deletes `step-100.pt`. That name stays *listed* in the cluster's
-  catalog until another machine has its *successor*, `step-200.pt`.
+- The commit is stored but not yet signed (`commits.waiting`), or it has failed. It waits while another node
+  is downloading the first replica of the commit before it.
+- The commit is signed (`commits.sent`), and deletes `step-100.pt`. That name stays listed until another
+  machine has its successor, `step-200.pt`.
 - `step-50.pt` vanished while the peer was down. It stays listed, because no commit deletes it.
-
-A *scope* is the subfolder that a commit covers, or the empty string for the whole folder.
 """
 
 from collections.abc import Iterator, Mapping
@@ -55,10 +53,9 @@ class Report:
     def absent(self, listing: ScanResult, now: float) -> list[Record]:
         """Return the listed records whose files belong in this folder, but are not in `listing`.
 
-        A file belongs here if the `share:` entry selects its name, and it was published from a mirror (a
-        folder whose deletions are replicated). Its author must be this node, or a trainer that is no longer
-        alive. Such a trainer's `step-50.pt` is included only if this folder has a model whose path differs
-        just in numbers or ids, such as `step-200.pt`.
+        A file belongs here if the `share:` entry selects its name, and it was published from a mirror. Its
+        author must be this node, or a trainer that is no longer alive. Such a trainer's `step-50.pt` is
+        included only if this folder has a model of the same pattern, such as `step-200.pt`.
         """
         selection = selection_of(self._share)
         patterns = set(map(pattern_of, listing.files)) if self._share.kind == "models" else set()

@@ -1,11 +1,9 @@
 """Check, store and publish the commits of one shared folder, and replicate their deletions.
 
-A trainer saves `step-200.pt`, deletes `step-100.pt`, and commits. The commit comes here with a *private copy*
-of the new file, so that the trainer may overwrite the original. It is *stored* in a journal, to outlast a
-restart, and then *signed*: each file gets a record, and other nodes can download it. Once another machine has
-`step-200.pt`, the name `step-100.pt` *ends*: it expires on all nodes. `Commits` decides when each is due.
-
-A *scope* is what one commit covers: a subfolder with its slash, or the empty string for the whole folder.
+A trainer saves `step-200.pt`, deletes `step-100.pt`, and commits. The commit comes here with a private copy
+of the new file, so that the trainer may overwrite the original. It is stored in a journal, to outlast a
+restart, and then signed, so that other nodes can download its files. Once another machine has `step-200.pt`,
+the name `step-100.pt` gets a tombstone. `Commits` decides when each is due.
 """
 
 import math
@@ -192,11 +190,11 @@ class Sender:
                 with trio.move_on_after(math.inf if commits.is_idle else pause):
                     await self._wake.wait()
 
-    def end(self, ends: Sequence[tuple[Record, VersionAttributes]]) -> None:
+    def end(self, tombstones: Sequence[tuple[Record, VersionAttributes]]) -> None:
         """Ask the core to end names. It ignores the request while it cannot sign, so callers repeat it."""
         with self._engine.together():
-            for record, end in ends:
-                self._engine.perform(self._engine.core.expire(record, end, trio.current_time()))
+            for record, tombstone in tombstones:
+                self._engine.perform(self._engine.core.expire(record, tombstone, trio.current_time()))
 
     async def _sign(self, commit: Commit, prepared: Mapping[str, Prepared]) -> None:
         """Sign a due commit, and write the outcome to the journal.
@@ -236,8 +234,8 @@ class Sender:
             if commits.is_outdated(commit):
                 raise OperationFailed("it is from before the start, and newer files were published since")
         # A deleted file `last` conflicts with a new `last/model.pt`. Repeat until the core has ended it.
-        while ends := commits.in_the_way(commit):
-            self.end(ends)
+        while tombstones := commits.in_the_way(commit):
+            self.end(tombstones)
             await trio.sleep(POLL)
         # The files of previous commits that no other machine has yet. The new records name them, so that no
         # reader gets this commit without them.

@@ -1,7 +1,7 @@
 """Carry out `dedupe` in one delivery folder: deliver no games that the node already has.
 
-A version is not delivered while an equal file *stands in* for it: a user's file in a folder with `dedupe`,
-or another delivery there. An existing delivery is never removed for that.
+A version is not delivered while an equal file stands in for it: a user's file in a folder with `dedupe`, or
+another delivery there. An existing delivery is never removed for that.
 
 JSON Lines that are only the beginning of another file are the subject of `prefixes.py`.
 """

@@ -656,18 +656,18 @@ class Destination:
                     log.info("%s is removed: it has ended, or its replica is gone", self.folder / path)
             case PutVersion(not_before=due) if now < due:
                 self._pending[slot] = _Retry(due)
-            case PutVersion() as place:
+            case PutVersion() as put:
                 if rule.dedupes_games:
-                    place = place._replace(record=await self._prefixes.longest(slot, place.record))
-                if has_games and not (turn.before and turn.before.holds(place.record)):
-                    await self._doubles.make_way(place.record)
-                turn.record = place.record
-                turn.swap = place.swap.slots
-                turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
-                if rule.dedupes_games and (longer := await self._prefixes.longer_file(slot, place.record)):
+                    put = put._replace(record=await self._prefixes.longest(slot, put.record))
+                if has_games and not (turn.before and turn.before.holds(put.record)):
+                    await self._doubles.make_way(put.record)
+                turn.record = put.record
+                turn.swap = put.swap.slots
+                turn.job = self._orders.job(files, rule, slot, put, awaited=bool(turn.waiters))
+                if rule.dedupes_games and (longer := await self._prefixes.longer_file(slot, put.record)):
                     turn.job = self._dedupe.in_favour_of(files, slot, longer)
                 elif rule.dedupes_games and turn.job is not None:
-                    turn.job = self._dedupe.unless_present(files, slot, place.record, turn.job)
+                    turn.job = self._dedupe.unless_present(files, slot, put.record, turn.job)
 
     def _is_restored_original(self, entry: DeliveredPath) -> bool:
         """Return whether the file that stood in for our version has turned out to be an earlier one."""

@@ -103,11 +103,11 @@ class Doubles:
             if is_sibling and await self._has_games_of(other, games, is_same_name=True):
                 return True
         checked: set[ArtifactKey] = set()
-        while rivals := [key for key in self._preferred_files(second, record) if key not in checked]:
-            for key in rivals:  # More may arrive while we read.
+        while unchecked := [key for key in self._preferred_files(second, record) if key not in checked]:
+            for key in unchecked:  # More may arrive while we read.
                 checked.add(key)
-                rival = self._query.visible(key)
-                if rival is not None and await self._shares_games(record, games, rival):
+                preferred = self._query.visible(key)
+                if preferred is not None and await self._shares_games(record, games, preferred):
                     return True
                 await trio.lowlevel.checkpoint()
         return False
@@ -119,10 +119,8 @@ class Doubles:
             of_author = [record.key, *self._own_files]  # Most other names are of earlier data folders.
         else:
             of_author = [newest.key for newest in query.authored(record.origin).values()]
-        others = (
-            *query.with_root(record.kind, record.root),
-            *query.by_precedence(record.kind, record.name),
-        )
+        same_root = query.with_root(record.kind, record.root)
+        others = (*same_root, *query.by_precedence(record.kind, record.name))
         for visible in filter(None, map(query.visible, (*of_author, *(other.key for other in others)))):
             is_itself = visible.key == record.key and visible.store == record.store
             if not is_itself and second.yields_to(visible) and self._is_found(visible):
@@ -135,14 +133,14 @@ class Doubles:
         slots = ((planner, planner.slot_of(record.key)) for planner in self._planners())
         return any(slot is not None and (is_current or planner.entry(slot)) for planner, slot in slots)
 
-    async def _shares_games(self, record: Record, games: Games, rival: Record) -> bool:
-        if rival.root == record.root:
+    async def _shares_games(self, record: Record, games: Games, preferred: Record) -> bool:
+        if preferred.root == record.root:
             return True
-        is_same_name = rival.name == record.name
-        marks = self._marks.get(rival.root)
+        is_same_name = preferred.name == record.name
+        marks = self._marks.get(preferred.root)
         if marks is not None and not is_same_name and games.marks.isdisjoint(marks):
             return False
-        other = await self._games_of(rival)
+        other = await self._games_of(preferred)
         return await self._thread.call(partial(overlap, games, other, is_same_name=is_same_name))
 
     async def _games_of(self, record: Record) -> Games:

@@ -118,7 +118,7 @@ class Orders:
         return origin if any(map(origin.is_relative_to, trees)) else None
 
     def job(
-        self, files: DeliveryFolder, rule: DeliverRule, slot: Slot, place: PutVersion, awaited: bool
+        self, files: DeliveryFolder, rule: DeliverRule, slot: Slot, put: PutVersion, awaited: bool
     ) -> Job | None:
         """Return the work that makes an order; None if the version has no file of its own.
 
@@ -126,10 +126,10 @@ class Orders:
         """
         core = self._engine.core
         store = self._engine.store
-        record = place.record
+        record = put.record
         source = self._path_of(record)
-        bundle_path = place.bundle and self._path_of(place.bundle)
-        bundle = LocalCopy(place.bundle, bundle_path) if place.bundle and bundle_path else None
+        bundle_path = put.bundle and self._path_of(put.bundle)
+        bundle = LocalCopy(put.bundle, bundle_path) if put.bundle and bundle_path else None
         appends = KINDS[record.kind].appends
         if source is None and not appends:
             return None
@@ -161,7 +161,7 @@ class Orders:
             chunks = self.chunks_of(record) if appends else None
             if source is None and chunks is None:
                 raise Unsettled
-            links = place.link and source is not None
+            links = put.link and source is not None
             path = (store.link_target(record) if links else None) or source or store.data
             return Order(
                 slot.path,
@@ -184,8 +184,8 @@ class Orders:
                 checksums=tuple(suffix for suffix in CHECKSUMS if fits(record.name + suffix, rule.match)),
                 once=rule.once,
                 mirrored=mirrored,
-                index=place.swap.index_path,
-                is_of_a_save=len(place.swap.slots) > 1,
+                index=put.swap.index_path,
+                is_of_a_save=len(put.swap.slots) > 1,
             )
 
         return work

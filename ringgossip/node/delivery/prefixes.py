@@ -1,6 +1,6 @@
 """With `dedupe`, count the lines of a file once, although hosts have copies of it at different lengths.
 
-rsync copied the first lines of `job.jsonl` to other hosts, and the job went on. Such a *prefix* may be
+rsync copied the first lines of `job.jsonl` to other hosts, and the job went on. Such a prefix may be
 another author's version of that name, or a file in one of our own shared folders:
 
 - A version is not delivered while a longer one of its name is here.
@@ -112,13 +112,13 @@ class Prefixes:
 
         Two trainers have published old copies of a player's file. Each would otherwise keep the other's.
         """
-        rivals = self._query.versions_by_author(slot)
-        if all(rival.key == chosen.key or rival.size == chosen.size for rival in rivals):
+        versions = self._query.versions_by_author(slot)
+        if all(version.key == chosen.key or version.size == chosen.size for version in versions):
             return chosen
-        here = filter(None, (self._query.visible(rival.key) for rival in rivals))
+        here = filter(None, (self._query.visible(version.key) for version in versions))
         best = [*await self._continuing(chosen, here), chosen][0]
         self._planner.prefixes[slot] = await self._thread.call(
-            lambda: [rival.root.hex() for rival in rivals if self.continues(best, rival)]
+            lambda: [version.root.hex() for version in versions if self.continues(best, version)]
         )
         return best
 

@@ -345,9 +345,8 @@ class SecondPaths:
 
     async def _note(self, slot: Slot, path: str, record: Record) -> None:
         """Give a second path an entry without contents."""
-        await self._thread.call(
-            partial(self._files.ledger.put, path, DeliveredPath(record.key), durable=True)
-        )
+        entry = DeliveredPath(record.key)
+        await self._thread.call(partial(self._files.ledger.put, path, entry, durable=True))
         self._by_first.setdefault(slot.path, set()).add(path)
 
     async def _withhold(self, slot: Slot, path: str, record: Record, why: str) -> None:

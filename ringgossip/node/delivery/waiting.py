@@ -250,7 +250,7 @@ class WaitForAll:
                     )
 
     def _is_of_broken_step(self, record: Record) -> bool:
-        """Return whether a file's step lacks a machine's share. A job resumes from the step before."""
+        """Return whether a file's step lacks a machine's part. A job resumes from the step before."""
         step = self._query.steps.of(record)
         if step is not None and step not in self._broken:
             self._broken[step] = why_broken(step, self._query.is_lost)

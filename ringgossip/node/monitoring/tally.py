@@ -70,9 +70,7 @@ class Tally:
         self.storage: TimedProblem | None = None
         self.strangers: dict[str, TimedProblem] = {}  # why a handshake was refused, by address; newest last
         self.keys: TimedProblem | None = None  # the last member that accepted none of our gossip keys
-        self._deferred: dict[
-            str, tuple[TimedProblem, float]
-        ] = {}  # path -> (latest reason, first deferred at)
+        self._deferred: dict[str, tuple[TimedProblem, float]] = {}  # path -> (latest reason, deferred since)
         self.bad_chunks: Counter[str] = Counter()
         self._began: dict[str, float] = {}
         self._sizes: dict[str, int] = {}

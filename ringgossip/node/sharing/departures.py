@@ -9,7 +9,7 @@ under a hidden name, and its folder could not be removed.
 If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to. If
 it was not held, nothing shows what was written after the last scan, or whether the file still exists. Then a
 drain fails until it is back, or a new file of its name continues it. If all that the scans saw of such a file
-was published, it is only *in doubt*: that is what an ordinary clean-up looks like, so a stop merely warns.
+was published, it is only in doubt: that is what an ordinary clean-up looks like, so a stop merely warns.
 """
 
 import stat

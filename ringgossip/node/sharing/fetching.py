@@ -104,11 +104,9 @@ def _resolve(tree: Tree, path: str) -> str:
         # The remote folder's real path is unknown, so take the longest ending that is listed. If that is
         # wrong, the download differs from the listing and is not used.
         steps = posixpath.normpath(target).split("/")
-        ended_versions = ("/".join(steps[first:]) for first in range(1, len(steps)))
-        path = next(
-            (end for end in ended_versions if end in tree.files or end in tree.links or end in tree.folders),
-            "",
-        )
+        tails = ("/".join(steps[first:]) for first in range(1, len(steps)))
+        listed = (tail for tail in tails if tail in tree.files or tail in tree.links or tail in tree.folders)
+        path = next(listed, "")
     return path
 
 

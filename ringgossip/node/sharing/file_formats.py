@@ -50,8 +50,5 @@ def _form_of(file: BinaryIO, size: int) -> Completeness:
     members = read_directory(file, size)
     if not members or why_truncated(file, size):
         return Completeness.UNVERIFIED
-    return (
-        Completeness.SEALED
-        if any(member.name.endswith("/data.pkl") for member in members)
-        else Completeness.EXTENSIBLE
-    )
+    has_pickle = any(member.name.endswith("/data.pkl") for member in members)
+    return Completeness.SEALED if has_pickle else Completeness.EXTENSIBLE

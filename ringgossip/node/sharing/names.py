@@ -111,9 +111,8 @@ class SharedNames:
         with trio.move_on_after(_WITHDRAW_TIMEOUT):
             while lone := [record for record in lone if self.records.listed(record.name) == record]:
                 for record in lone:
-                    engine.perform(
-                        engine.core.expire(record, VersionAttributes(expired=True), trio.current_time())
-                    )
+                    tombstone = VersionAttributes(expired=True)
+                    engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
                 await trio.sleep(_RETRY)
 
     def make_way_for_files(self, folder: str) -> None:
@@ -125,10 +124,10 @@ class SharedNames:
         engine = self._engine
         self._merging = [folder for folder in self._merging if self.records.listed(folder)]
         for record in filter(None, map(self.records.listed, self._merging)):
-            end = VersionAttributes(
+            tombstone = VersionAttributes(
                 expired=True, modified_ns=record.attrs.modified_ns, file_names=record.attrs.file_names
             )
-            engine.perform(engine.core.expire(record, end, trio.current_time()))
+            engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
         self.records.accept_overrides(settling)
         self.records.forget_changed_leftovers(settling)
         for key, new in self.records.take_renamed(settling.renames):
@@ -148,8 +147,8 @@ class SharedNames:
             settling, missing, now, free, None if saves is None else saves.current
         )
         with engine.together():
-            for record, end in decisions.ends:
-                engine.perform(engine.core.expire(record, end, now))
+            for record, tombstone in decisions.ends:
+                engine.perform(engine.core.expire(record, tombstone, now))
             for record in decisions.releases:
                 engine.perform(engine.core.release_rotated(record, now))
         if decisions.warning:

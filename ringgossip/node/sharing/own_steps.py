@@ -1,6 +1,6 @@
 """What `wait --all --delivered` does on a trainer whose folder has a step that is not whole.
 
-That is its own share of a job's broken step, or a save that was killed. The program would resume from it,
+That is its own part of a job's broken step, or a save that was killed. The program would resume from it,
 because it has the highest number. No rule may touch a user's files, so they are only named. `--set-aside`
 hides a job's step, but ends nothing in doubt: the step to resume from is in the folder first, and the bucket
 has been read.
@@ -33,7 +33,7 @@ from ringgossip.node.sharing.shares import AnyFolder
 from ringgossip.storage.delivery.swapping import set_aside
 from ringgossip.storage.files.disk import store_error
 
-_LATE_SHARE: Final = 15.0  # seconds in which a living machine publishes what it had saved when the job died
+_LATE_PART: Final = 15.0  # seconds in which a living machine publishes what it had saved when the job died
 _FAILURE_NOTICED: Final = 120.0  # seconds in which a dead member is declared so, also on a busy machine
 _POLL: Final = 0.25
 
@@ -64,7 +64,7 @@ class OwnSteps:
             if may_be_lost or not all(map(self._answers, others.intersection(living))):
                 longest = _FAILURE_NOTICED
             else:
-                longest = _LATE_SHARE if living else 0.0
+                longest = _LATE_PART if living else 0.0
             if now >= min(began + longest, (began + deadline) / 2):
                 return points
             await trio.sleep(_POLL)
@@ -131,7 +131,7 @@ class OwnSteps:
     async def set_aside(self, point: ResumePoint, folders: list[Path], deadline: float) -> dict[Path, Path]:
         """Rename these folders, end the names of the broken steps, and return the backups.
 
-        The job will save the same step again. Its old files would then complete the first new share.
+        The job will save the same step again. Its old files would then complete the first new part.
         """
         backups = {folder: await self.rename(folder) for folder in folders}
         for mirror in self._mirrors:
@@ -141,9 +141,8 @@ class OwnSteps:
             while records := [record for step in point.broken for record in self._ours_to_end(step)]:
                 with engine.together():
                     for record in records:
-                        engine.perform(
-                            engine.core.expire(record, VersionAttributes(expired=True), trio.current_time())
-                        )
+                        tombstone = VersionAttributes(expired=True)
+                        engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
                 await trio.sleep(_POLL)
             return backups
         raise TimedOut("the partial step is renamed, but this node could not yet end its names: try again")

@@ -131,9 +131,8 @@ class Sidecars:
         """Note that the file `name`, while it has this signature, is the content of `record`."""
         if record.is_folder:
             return
-        self._files[record.key] = _PublishedFile(
-            self._share.folder / name, signature, record, trio.current_time()
-        )
+        path = self._share.folder / name
+        self._files[record.key] = _PublishedFile(path, signature, record, trio.current_time())
         self._may_have_sidecars |= name.endswith(CHECKSUMS)
         if self._may_have_sidecars:
             self._wake.set()
@@ -293,7 +292,7 @@ class Sidecars:
     def _stage(self, file: _PublishedFile, found: dict[str, Signature]) -> Path | None:
         """Write a file's bundle and return its path; None if anything changed while it was read."""
         if sum(signature.size for signature in found.values()) > _MAX_SIDECAR_BYTES:
-            raise ArtifactRefused(f"the sidecars of one file may have {MAX_BUNDLE_BYTES >> 20} MiB together")
+            raise ArtifactRefused(f"the sidecars of {file.record.name} exceed {MAX_BUNDLE_BYTES >> 20} MiB")
         contents = {}
         for suffix, signature in found.items():
             flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC

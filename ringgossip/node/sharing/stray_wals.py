@@ -4,7 +4,7 @@ Its writer goes on with the WAL of the old name, and does not checkpoint that wh
 of the old name deletes it. So this *stray* WAL is held, and read with the renamed file for as long as nothing
 else can have written to either.
 
-An *empty* WAL is not deleted: the next database takes it over, and deletes it when it closes. Only the salts
+An empty WAL is not deleted: the next database takes it over, and deletes it when it closes. Only the salts
 in its header show whose frames a WAL has, so a deleted one must have those that were seen while it was ours.
 
 Sources: SQLite, "How To Corrupt An SQLite Database File", on unlinking or renaming a database in use, and

@@ -6,7 +6,7 @@ All entries of one folder share a `Tree`, which gives each the paths that it has
 |---|---|
 | a path that an event has named | at the next update |
 | what has changed lately, and its parents | twice a second where events are missing, otherwise every 5 s |
-| everything, by a *sweep* | a slice at each of those polls |
+| everything, by a sweep | a slice at each of those polls |
 
 A sweep hurries after lost events, and runs without a pause for a drain. A small folder is a single slice.
 

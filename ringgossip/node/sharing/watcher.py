@@ -28,11 +28,7 @@ from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.mirror.truncated_shards import truncated_shards
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
-from ringgossip.folders.sharing.folders import (
-    NOT_ONE_CHECKPOINT,
-    Completion,
-    is_misjudged,
-)
+from ringgossip.folders.sharing.folders import NOT_ONE_CHECKPOINT, Completion, is_misjudged
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import note_targets
 from ringgossip.folders.sharing.touches import Touches
@@ -471,10 +467,10 @@ class SharedFolder:
         """Return the reasons for what rule 3 of `mirror-rules.md` keeps here, and for empty folders."""
         settling = self.settling
         empty = (name for name, why in self.scanner.left_out.items() if why == EMPTY_FOLDER)
-        cut = (
+        truncated = (
             name for name, seen in settling.seen.items() if seen.failed_check or name in settling.unfinished
         )
-        reasons = {name: settling.why_withheld(name) for name in (*cut, *settling.held)}
+        reasons = {name: settling.why_withheld(name) for name in (*truncated, *settling.held)}
         reasons |= {name.removesuffix("/") + "/": "it is empty" for name in empty}
         return {name: why for name, why in reasons.items() if why not in ("", NOT_ONE_CHECKPOINT)}
 

@@ -268,9 +268,8 @@ class PublishingVerbs:
             ]:
                 with engine.together():
                     for record in left:  # Without a series, holders do not keep the last one.
-                        engine.perform(
-                            engine.core.expire(record, VersionAttributes(expired=True), trio.current_time())
-                        )
+                        tombstone = VersionAttributes(expired=True)
+                        engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
                 await trio.sleep(_COPIES_POLL)
             return {
                 "expired": sorted(old.key.text for old in records if engine.core.query.is_unlisted(old.key))

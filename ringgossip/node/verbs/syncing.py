@@ -193,10 +193,10 @@ class SyncVerbs:
         return drain_result(report, unpublished + dropped + changed, not_covered)
 
     async def _finish_rotations(self) -> None:
-        """Wait until the ends of the saves that the drained ones replace have left.
+        """Wait until the tombstones of the saves that the drained ones replace have left.
 
         A mirror ends step 2 only once step 3 has a copy, which is also when a drain is done. If the machine
-        stopped while those ends are sent, the other nodes or the bucket would go on listing half of step 2.
+        stopped while they are sent, the other nodes or the bucket would go on listing half of step 2.
         """
         engine = self._engine
         for folder in self._shares.folders():

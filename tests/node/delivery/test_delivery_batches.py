@@ -17,7 +17,7 @@ from tests.helpers.waiting import until_async
 
 
 @pytest.mark.trio
-async def test_small_files_go_together_but_large_ones_pointers_and_rivals_for_a_path_do_not(
+async def test_small_files_go_together_but_large_ones_pointers_and_several_authors_of_a_path_do_not(
     nodes: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watcher, "POLL_INTERVAL", 0.02)

@@ -88,7 +88,7 @@ def test_second_path_goes_when_its_file_comes_back_under_another_name(tmp_path, 
 
 
 @on(a=READER, b=PLAIN_PLAYER)
-async def test_file_that_its_user_begins_again_is_replaced(start, a, b):
+async def test_file_that_its_user_recreates_is_replaced(start, a, b):
     path = play(b, "s.jsonl", *OLD)
     await finds(a, *OLD)
     path.unlink()

@@ -93,10 +93,10 @@ async def test_changed_layout_moves_the_links(start, a, b):
 
 
 @on(a=READER | {"deliver": [GAMES | {"by_node": False}]}, b=PLAIN_PLAYER, c=PLAIN_PLAYER)
-async def test_warning_about_a_rival_returns(start, a, b, c):
+async def test_warning_about_another_author_returns(start, a, b, c):
     play(c, "one.jsonl", "first")
     await trio.sleep(10)
-    play(c, "one.jsonl", "rival")
+    play(c, "one.jsonl", "other")
     play(b, "one.jsonl", "other")
 
     def is_warned():

@@ -12,7 +12,7 @@ from tests.helpers.checkpoints import folder_content, write
 from tests.helpers.stores import MIB, content, manifest_of, record_of
 
 DATA = content(2 * MIB + 17)
-PLACE = "node-1/replicas/net.bin"
+RELATIVE = "node-1/replicas/net.bin"
 
 
 @pytest.fixture
@@ -24,29 +24,29 @@ def record() -> Record:
 def disk(tmp_path: Path) -> SharedDisk:
     """A shared disk with one valid file; the file `outside` is next to it, off the disk."""
     (tmp_path / "mnt" / "node-1" / "replicas").mkdir(parents=True)
-    (tmp_path / "mnt" / PLACE).write_bytes(DATA)
+    (tmp_path / "mnt" / RELATIVE).write_bytes(DATA)
     (tmp_path / "outside").write_bytes(DATA)
     return SharedDisk(tmp_path / "mnt", tmp_path / "data")
 
 
-def why_not(disk: SharedDisk, record: Record, place: str = PLACE) -> str:
+def why_not(disk: SharedDisk, record: Record, relative: str = RELATIVE) -> str:
     with pytest.raises(StoreError) as caught:
-        disk.verify(record, place)
+        disk.verify(record, relative)
     return str(caught.value)
 
 
 def test_intact_file_is_found_under_the_local_mount(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
-    path = tmp_path / "mnt" / PLACE
-    assert disk.verify(record, PLACE) == path
-    assert disk.place_of(path) == PLACE
-    assert disk.place_of(tmp_path / "outside") == "" == disk.place_of(None)
+    path = tmp_path / "mnt" / RELATIVE
+    assert disk.verify(record, RELATIVE) == path
+    assert disk.relative_path(path) == RELATIVE
+    assert disk.relative_path(tmp_path / "outside") == "" == disk.relative_path(None)
 
 
 def test_a_file_with_one_wrong_byte_or_another_size_is_refused(
     disk: SharedDisk, record: Record, tmp_path: Path
 ) -> None:
-    path = tmp_path / "mnt" / PLACE
-    assert disk.verify(record, PLACE) == path
+    path = tmp_path / "mnt" / RELATIVE
+    assert disk.verify(record, RELATIVE) == path
     path.write_bytes(DATA[:-1] + b"!")
     assert "damaged, or was replaced" in why_not(disk, record)
     path.write_bytes(DATA[:-1])
@@ -68,24 +68,24 @@ def test_folder_is_verified_too(disk: SharedDisk, tmp_path: Path) -> None:
 
 
 def test_location_cannot_escape_the_shared_disk(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
-    for place in ("../outside", str(tmp_path / "outside"), "node-1/../../outside", "a\0b"):
-        assert "leaves the shared disk" in why_not(disk, record, place)
+    for relative in ("../outside", str(tmp_path / "outside"), "node-1/../../outside", "a\0b"):
+        assert "leaves the shared disk" in why_not(disk, record, relative)
 
 
 def test_fifo_or_directory_is_refused_without_blocking(
     disk: SharedDisk, record: Record, tmp_path: Path
 ) -> None:
     os.mkfifo(tmp_path / "mnt" / "pipe")
-    for place in ("pipe", "node-1"):
-        assert "its size or file type differs" in why_not(disk, record, place)
+    for relative in ("pipe", "node-1"):
+        assert "its size or file type differs" in why_not(disk, record, relative)
 
 
 def test_verified_file_is_not_hashed_again(
     disk: SharedDisk, record: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk.verify(record, PLACE)
+    disk.verify(record, RELATIVE)
     monkeypatch.setattr("ringgossip.node.shared_disk.hash_stream", None)
-    assert disk.verify(record, PLACE) == tmp_path / "mnt" / PLACE
+    assert disk.verify(record, RELATIVE) == tmp_path / "mnt" / RELATIVE
 
 
 def test_mount_of_returns_the_enclosing_mount_point(tmp_path: Path) -> None:

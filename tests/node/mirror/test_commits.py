@@ -108,7 +108,7 @@ async def test_empty_folder_and_what_vanished_while_down_need_expire(start, a, b
 
 
 @pair
-async def test_cut_file_stops_only_the_commits_of_its_folder(start, a, b):
+async def test_truncated_file_stops_only_the_commits_of_its_folder(start, a, b):
     write(a, "x/o.pt", content=archive("cut", 1000, "")[:900])
     with pytest.raises(ArtifactRefused, match=f"committed: {a.work}/models/x/o.pt is not a complete"):
         await commit(a, "x/w")
@@ -344,14 +344,14 @@ async def test_step_of_two_machines_waits_for_both_commits(start, a, b, c):
 @pytest.mark.slow
 @pytest.mark.parametrize("keeps_name", [True, False])
 def test_lost_data_folder_makes_no_committed_file_new(tmp_path, keeps_name):
-    @on(a=TRAINER, b=PLAYER, rival=TRAINER, heir=TRAINER)
-    async def story(start, a, b, rival, heir):
+    @on(a=TRAINER, b=PLAYER, other=TRAINER, heir=TRAINER)
+    async def story(start, a, b, other, heir):
         await heir.stop()
         (a.work / "models/last").symlink_to("../models/step-1")
         await commit(a, "rolled_back", "replaced", "step-1/plain")
         await commit(a, "rolled_back")
         await a.peer.rollback("models", "rolled_back", to=1)
-        await commit(rival, "replaced", rest=10)
+        await commit(other, "replaced", rest=10)
         before = shown(b)
         await a.stop()
         successor = a if keeps_name else heir

@@ -44,7 +44,7 @@ async def test_save_beyond_the_limit_is_reported(start, a, b):
 
 
 @on(a=MIRROR, b=PLAYER)
-async def test_model_beside_a_cut_file_of_another_job_is_released(start, a, b):
+async def test_model_beside_a_truncated_file_of_another_job_is_released(start, a, b):
     def reasons():
         return {row["path"].rpartition("/")[2]: row["reason"] for row in a.peer.status()["shared"]["files"]}
 

@@ -151,7 +151,7 @@ async def test_folder_with_only_a_temporary_file_replaces_nothing(run: Run) -> N
 
 
 @on_peers()
-async def test_cut_text_holds_a_folder_back_unless_it_was_added_after_the_save(run: Run) -> None:
+async def test_truncated_text_holds_a_folder_back_unless_it_was_added_after_the_save(run: Run) -> None:
     for folder, pause in (("checkpoint_1", 8), ("checkpoint_2", 0)):
         await run.save(f"{folder}/weights", rest=pause)
         await write(run, f"{folder}/some.json", b'{"loss": ')
@@ -232,7 +232,7 @@ async def test_folder_of_a_step_has_the_time_of_its_save(run: Run) -> None:
 
 
 @pytest.mark.parametrize("order", ["rank0! rank1", "model optimizer!"])
-def test_cut_file_holds_back_the_rest_of_its_save(tmp_path, order):
+def test_truncated_file_holds_back_the_rest_of_its_save(tmp_path, order):
     names = order.replace("!", "").split()
 
     @on_peers()

@@ -67,7 +67,7 @@ async def test_steps_rotate_in_a_folder_with_a_number(start: Start, a, b) -> Non
 
 
 @on_peers()
-async def test_other_network_does_not_stand_in_for_a_cut_save(run: Run) -> None:
+async def test_other_network_does_not_stand_in_for_a_truncated_save(run: Run) -> None:
     await run.save("net0_step1", "net1_step1")
     write(run.a, "net0_step2", bytes(200))
     await run.save("net1_step2", delete="net0_step1 net1_step1")
@@ -77,7 +77,7 @@ async def test_other_network_does_not_stand_in_for_a_cut_save(run: Run) -> None:
 
 
 @on_peers()
-async def test_cut_shard_keeps_all_shards_of_the_step_before(run: Run) -> None:
+async def test_truncated_shard_keeps_all_shards_of_the_step_before(run: Run) -> None:
     first, second, third, fourth = ([f"step{step}_shard{shard}.pt" for shard in "01"] for step in "0123")
     await run.save(*first)
     await run.save(second[0], size=100, rest=0)
@@ -89,7 +89,7 @@ async def test_cut_shard_keeps_all_shards_of_the_step_before(run: Run) -> None:
     assert files(run) == {*fourth}
 
 
-def test_cut_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path):
+def test_truncated_rank_holds_back_later_saves_in_the_folders_of_other_ranks(tmp_path):
     layout = "last/rank{}/model"
 
     @on_peers()

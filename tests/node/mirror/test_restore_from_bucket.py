@@ -173,7 +173,7 @@ async def test_any_step_that_a_slow_bucket_completes_has_its_latest(start: Start
 
 
 @on(a=MIRROR)
-async def test_drain_waits_for_the_ends_of_the_replaced_step(start: Start, a) -> None:
+async def test_drain_waits_for_the_tombstones_of_the_replaced_step(start: Start, a) -> None:
     await begin(start, a)
     await save(1, a, a)
     await save(2, a, a)
@@ -193,7 +193,7 @@ async def test_drain_waits_for_the_ends_of_the_replaced_step(start: Start, a) ->
 
 
 @on(a=READER, b=MIRROR)
-async def test_drained_trainer_without_keys_has_sent_all_ends(start: Start, a, b) -> None:
+async def test_drained_trainer_without_keys_has_sent_all_tombstones(start: Start, a, b) -> None:
     await begin(start, a)
     await save(1, b, b)
     await save(2, b, b)
@@ -282,7 +282,7 @@ def test_interrupted_step_and_the_next_do_not_look_like_a_smaller_job(tmp_path: 
 
 
 @pytest.mark.parametrize("is_drained", [True, False])
-def test_share_of_a_step_that_stays_partial_is_uploaded_in_the_end(tmp_path: Path, is_drained: bool) -> None:
+def test_part_of_a_step_that_stays_partial_is_uploaded_in_the_end(tmp_path: Path, is_drained: bool) -> None:
     @on(a=MIRROR, b=MIRROR)
     async def story(start: Start, a, b) -> None:
         await begin_job(start, a, b)

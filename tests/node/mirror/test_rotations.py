@@ -46,7 +46,7 @@ async def test_smaller_model_of_another_name_ends_nothing(run: Run) -> None:
 
 
 @on_peers()
-async def test_run_that_begins_again_replaces_the_old_one_which_can_be_brought_back(run: Run) -> None:
+async def test_run_that_starts_over_replaces_the_old_one_which_can_be_brought_back(run: Run) -> None:
     await rotate(run, [("net-800.pt", "net-900.pt")])
     await trio.sleep(70)
     await run.save(delete="net-900.pt", rest=70)

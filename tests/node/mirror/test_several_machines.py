@@ -65,7 +65,7 @@ async def test_job_resumes_on_a_replacement_from_the_last_whole_step(start: Star
 
 
 @on(a=MIRROR, b=MIRROR, c=READER)
-async def test_share_of_the_lost_machine_completes_no_repeated_step(start: Start, a, b, c) -> None:
+async def test_part_of_the_lost_machine_completes_no_repeated_step(start: Start, a, b, c) -> None:
     job = Job()
     await job.save(1, a, b)
     await job.save(2, a, None)

@@ -56,18 +56,18 @@ async def test_thinner_save_under_the_same_name_needs_the_user(run: Run) -> None
     assert files(run) == {"checkpoint_1/weights"} and not run.problem("not_published")
 
 
-@pytest.mark.parametrize("stump", [bytes(1000), pickle.dumps([b"w" * 1000])[:500]], ids=["zeros", "pickle"])
-def test_truncated_checkpoint_replaces_nothing_until_the_user_publishes_it(tmp_path, stump):
+@pytest.mark.parametrize("content", [bytes(1000), pickle.dumps([b"w" * 1000])[:500]], ids=["zeros", "pickle"])
+def test_truncated_checkpoint_replaces_nothing_until_the_user_publishes_it(tmp_path, content):
     @on_peers()
     async def story(run: Run) -> None:
         await run.save("model", "step-1")
-        await write(run, "model", stump)
+        await write(run, "model", content)
         assert (run.b.inbox / "models/model").read_bytes().startswith(b"weights")
         assert "ringgossip publish" in run.problem("not_published")
         await run.a.peer.publish("models", run.folder / "model")
         await run.save(delete="step-1")
-        assert (run.b.inbox / "models/model").read_bytes() == stump and not run.problem("not_published")
-        await write(run, "step-2", stump)
+        assert (run.b.inbox / "models/model").read_bytes() == content and not run.problem("not_published")
+        await write(run, "step-2", content)
         assert run.delivered() == {"model", "step-1"}
 
     story(tmp_path)

@@ -98,7 +98,7 @@ async def test_what_a_killed_save_has_deleted_outlasts_the_rotations_of_another_
 
 
 @on_peers(has_trash=False)
-async def test_file_that_is_cut_in_every_save_does_not_make_holders_keep_every_save(run: Run) -> None:
+async def test_file_that_is_truncated_in_every_save_does_not_make_holders_keep_every_save(run: Run) -> None:
     for step in range(1, 6):
         await write(run.folder, f"broken-{step}", b"PK\x03\x04 cut")
         await run.save(f"step-{step}", delete=f"step-{step - 1}" if step > 2 else "", rest=70)

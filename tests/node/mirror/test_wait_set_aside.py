@@ -118,7 +118,7 @@ async def test_restored_machine_ends_the_share_of_one_that_it_never_met(start: S
 
 
 @on(a=MIRROR, b=MIRROR)
-async def test_share_of_a_machine_that_has_just_died_is_ended(start: Start, a, b) -> None:
+async def test_part_of_a_machine_that_has_just_died_is_ended(start: Start, a, b) -> None:
     await save(1, a, b)
     write(a, "step-2/model")
     await save(2, None, b)
@@ -205,14 +205,14 @@ async def test_deleted_step_comes_back_with_a_warning_until_it_is_expired(start:
 
 
 @pytest.mark.parametrize(
-    ("folder", "stump"),
+    ("folder", "remains"),
     [
         ("checkpoint-{}", {"model": b"x"}),
         ("step-{}", {"model": b"x", "trainer_state.json": b'{"step": 1'}),
         ("s{}", {}),
     ],
 )
-def test_killed_save_of_one_machine_is_named_but_never_moved(tmp_path, folder, stump):
+def test_killed_save_of_one_machine_is_named_but_never_moved(tmp_path, folder, remains):
     @on(a=MIRROR)
     async def story(start: Start, a) -> None:
         for step in (8, 9):
@@ -220,7 +220,7 @@ def test_killed_save_of_one_machine_is_named_but_never_moved(tmp_path, folder, s
             write(a, f"{folder.format(step)}/trainer_state.json", b"{}")
             await until_quiet()
         (killed := a.work / "models" / folder.format(10)).mkdir()
-        for name, content in stump.items():
+        for name, content in remains.items():
             write(a, f"{killed.name}/{name}", content)
         for set_aside in (False, True):
             assert f"move {killed} away" in await warnings(a, set_aside=set_aside)

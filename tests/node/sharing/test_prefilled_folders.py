@@ -270,7 +270,7 @@ async def test_author_that_deleted_its_file_has_a_way_back(start, a, b):
     await until_async(lambda: games(a) == Counter("12"))
 
 
-# --- what the node has is not delivered -----------------------------------------------------------
+# --- delivery skips files that are already here ---------------------------------------------------
 
 
 @on(a=PLAIN_PLAYER, b=TRAINER)

@@ -66,7 +66,7 @@ async def test_each_overwritten_version_stays_and_is_not_delivered_when_fetched(
 
 
 @on_peers()
-async def test_history_spans_an_end_if_the_name_is_saved_again(run):
+async def test_history_spans_a_tombstone_if_the_name_is_saved_again(run):
     await write(run, "step-1", b"weights of the first run")
     await rotate(run, range(2, 4))
     await write(run, "step-1", b"weights of the next run")
