@@ -118,7 +118,7 @@ CODES: Final = {
     "cluster_too_small": NOTE,
     "one_zone": NOTE,
 }
-_ORDER: Final = {code: place for place, code in enumerate(CODES)}
+_ORDER: Final = {code: index for index, code in enumerate(CODES)}
 
 
 class Problem(NamedTuple):

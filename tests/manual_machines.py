@@ -82,7 +82,7 @@ class Machines:
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(self.translate(machine, text))
 
-    def run(self, machine: str, command: Sequence[str], place: str) -> str:
+    def run(self, machine: str, command: Sequence[str], location: str) -> str:
         done = subprocess.run(
             [*self.within(machine), *command],
             cwd=self.here(machine),
@@ -91,13 +91,13 @@ class Machines:
             text=True,
             timeout=120,
         )
-        assert done.returncode == 0, f"{place}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+        assert done.returncode == 0, f"{location}: exit {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
 
     def script(self, machine: str, text: str) -> list[str]:
         return ["bash", "-euo", "pipefail", "-c", self.translate(machine, text)]
 
-    def begin(self, machine: str, text: str, place: str) -> None:
+    def begin(self, machine: str, text: str, location: str) -> None:
         """Start a background command and wait until it reports that it is ready."""
         said = self.folder / f"{machine}.out"
         with said.open("wb") as out:
@@ -109,8 +109,8 @@ class Machines:
                 stderr=subprocess.STDOUT,
             )
         self.running.append(process)
-        until(lambda: "ready: " in said.read_text() or process.poll() is not None, place)
-        assert process.poll() is None, f"{place}: {said.read_text()}"
+        until(lambda: "ready: " in said.read_text() or process.poll() is not None, location)
+        assert process.poll() is None, f"{location}: {said.read_text()}"
 
     def end(self) -> None:
         for process in self.running:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.helpers.decoders import Decoder, decoders
 
 NAMES = (
-    "message", "frames", "card", "record", "certificate", "grant", "authority", "key order", "token",
+    "message", "frames", "node metadata", "record", "certificate", "grant", "authority", "key order", "token",
     "token's body", "gossip keys", "rights", "server name", "address", "artifact", "changes of a page",
     "folder", "sidecars", "control line", "compressed chunk", "read rights",
     "token extension", "bucket key", "bucket record", "bucket patch", "bucket patch's pages", "byte planes",
@@ -27,9 +27,9 @@ def table(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Decoder]:
 
 def damaged(sample: bytes, changes: list[tuple[int, bytes]], cut: int) -> bytes:
     data = bytearray(sample)
-    for place, piece in changes:
-        place %= len(data) + 1
-        data[place : place + len(piece)] = piece
+    for position, piece in changes:
+        position %= len(data) + 1
+        data[position : position + len(piece)] = piece
     return bytes(data[: max(0, len(data) - cut)])
 
 
@@ -37,8 +37,8 @@ def mistyped(value: object) -> Iterator[object]:
     """Yield copies of `value` with one part, or the whole, replaced by each type of msgpack."""
     yield from (None, True, -1, 0.5, "text", b"bytes", [], {}, {"key": 1})
     if isinstance(value, list):
-        for place, part in enumerate(value):
-            yield from ([*value[:place], other, *value[place + 1 :]] for other in mistyped(part))
+        for position, part in enumerate(value):
+            yield from ([*value[:position], other, *value[position + 1 :]] for other in mistyped(part))
 
 
 @pytest.mark.slow

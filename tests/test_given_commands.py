@@ -98,13 +98,13 @@ def messages() -> list[tuple[str, str]]:
 
 
 def commands_of_messages() -> Iterator[tuple[str, str]]:
-    for place, text in messages():
+    for location, text in messages():
         if "ringgossip " in text or " --" in text:
             # Without backticks, a sentence may begin with our name too.
             lines = shell_commands(text.replace(": ringgossip ", "\nringgossip "))
             bare = (line for line in lines if line.partition(" ")[0] in COMMANDS)
             for line in (*inline_commands(text), *bare):
-                yield place, line
+                yield location, line
 
 
 def words_of(line: str) -> list[str]:
@@ -170,7 +170,7 @@ def test_every_given_command_parses(source, tmp_path: Path, monkeypatch: pytest.
     monkeypatch.chdir(tmp_path)
     given = sorted(set(source()))
     assert len(given) > 150
-    wrong = [f"{place}: {line}: {mistake}" for place, line in given if (mistake := mistake_in(line))]
+    wrong = [f"{location}: {line}: {mistake}" for location, line in given if (mistake := mistake_in(line))]
     assert not wrong, "\n".join(wrong)
 
 
@@ -191,7 +191,7 @@ def test_wrong_command_is_found(line: str) -> None:
 @pytest.mark.slow
 def test_paths_are_quoted_in_advised_flags_and_other_programs() -> None:
     advice = r"(--(data|config|may|reads|deliver) |\b(chmod|chown|rm|mv|scp) [^`,\n]*)"
-    assert not [(place, text) for place, text in messages() if re.search(advice + _UNQUOTED, text)]
+    assert not [(location, text) for location, text in messages() if re.search(advice + _UNQUOTED, text)]
 
 
 @pytest.mark.slow
@@ -199,7 +199,7 @@ def test_advised_commands_take_a_name_that_begins_with_a_dash() -> None:
     with patch(f"{__name__}._COMPUTED", "-COMPUTED"):
         texts = messages.__wrapped__()
     takes_name_for_flag = r"ringgossip (wait|versions|rollback) (?!--)(?!\S+ --)\S+ -COMPUTED"
-    assert [(place, text) for place, text in texts if re.search(takes_name_for_flag, text)] == []
+    assert [(location, text) for location, text in texts if re.search(takes_name_for_flag, text)] == []
 
 
 def test_one_helper_does_all_quoting() -> None:

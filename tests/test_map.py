@@ -22,10 +22,10 @@ def paths_of(text: str) -> set[str]:
 
 
 def wrong_paths(text: str) -> list[str]:
-    return sorted(path for path in paths_of(text) if not place_of(path).exists())
+    return sorted(path for path in paths_of(text) if not location_of(path).exists())
 
 
-def place_of(path: str) -> Path:
+def location_of(path: str) -> Path:
     return (REPOSITORY if path.partition("/")[0] in OUTSIDE else PACKAGE) / path
 
 

@@ -55,10 +55,12 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
                 if "file" in block.marks:
                     machines.write(machine, block.marks["file"], text)
                 elif text.startswith("ringgossip peer"):
-                    machines.begin(machine, text, block.place)
+                    machines.begin(machine, text, block.location)
                 else:
                     machines.run(
-                        machine, machines.script(machine, text.replace("$(hostname)", machine)), block.place
+                        machine,
+                        machines.script(machine, text.replace("$(hostname)", machine)),
+                        block.location,
                     )
         synced = trainer / "data/games/synced"
         with closing(sqlite3.connect(f"file:{synced}/gpu-1/selfplay.db?mode=ro", uri=True)) as database:
@@ -126,9 +128,9 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
     machines.write("laptop", "distributed_hosts.yaml", yaml.safe_dump({"hosts": hosts}, sort_keys=False))
     machines.write("laptop", "move-host.sh", script.text.replace("/run/systemd/system", "no-systemd"))
     machines.write("laptop", loop.marks["file"], loop.text)
-    machines.run("laptop", ["ringgossip", "init", "authority", "--cluster", "ringrift"], loop.place)
+    machines.run("laptop", ["ringgossip", "init", "authority", "--cluster", "ringrift"], loop.location)
     try:
-        said = machines.run("laptop", ["bash", "move-all.sh"], loop.place)
+        said = machines.run("laptop", ["bash", "move-all.sh"], loop.location)
         assert re.findall("(?m)^(?:moved|FAILED|left out): [a-z]*", said) == [
             "FAILED: down",
             "moved: player",
@@ -149,7 +151,7 @@ def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Pa
 
         (trainer / "games/fetched").mkdir()  # rsync has gone on.
         (trainer / "games/fetched/job.db").write_bytes((player / "selfplay/job/games.db").read_bytes())
-        assert "moved: trainer" in machines.run("laptop", ["bash", "move-all.sh"], loop.place)
+        assert "moved: trainer" in machines.run("laptop", ["bash", "move-all.sh"], loop.location)
         assert [path for path in databases() if "fetched" in path] == [moved[0], moved[0]]
     finally:
         for n in 2, 1:

@@ -65,7 +65,7 @@ BLOCKS = [block for blocks in PAGES.values() for block in blocks]
 
 
 def test_every_block_is_run_here_or_names_its_checker() -> None:
-    assert [f"{block.place}: {problem}" for block in BLOCKS if (problem := problem_of(block))] == []
+    assert [f"{block.location}: {problem}" for block in BLOCKS if (problem := problem_of(block))] == []
     assert len([block for block in BLOCKS if "on" in block.marks]) > 15
 
 
@@ -89,7 +89,7 @@ def test_unchecked_block_is_detected(text: str) -> None:
 def test_named_checkers_exist() -> None:
     for block in BLOCKS:
         for path in block.marks.get("checked by", "").split():
-            assert (REPOSITORY / path).is_file(), f"{block.place}: {path} does not exist"
+            assert (REPOSITORY / path).is_file(), f"{block.location}: {path} does not exist"
     ci = "".join(path.read_text() for path in (REPOSITORY / ".ci").iterdir() if path.is_file())
     # The wheel stage covers `pip install .`; the test command is read from the README.
     for part in ("pip wheel", "README.md", "--quick"):
@@ -147,7 +147,7 @@ def follow(machines: Machines, page: str) -> None:
     printed = ""
     for block in PAGES[page]:
         if "output" in block.marks:
-            assert not missing_lines(block.text, printed), f"{block.place}: not printed, but:\n{printed}"
+            assert not missing_lines(block.text, printed), f"{block.location}: not printed, but:\n{printed}"
         if "on" not in block.marks:
             continue
         machine, _, how = block.marks["on"].partition(", ")
@@ -158,13 +158,13 @@ def follow(machines: Machines, page: str) -> None:
             if block.text.startswith("story:"):
                 read_story(machines.here(machine) / block.marks["file"])
         elif how:
-            assert how == "in the background", block.place
-            machines.begin(machine, block.text, block.place)
+            assert how == "in the background", block.location
+            machines.begin(machine, block.text, block.location)
         elif block.language == "python":
             code = machines.translate(machine, block.text)
-            printed = machines.run(machine, [sys.executable, "-c", code], block.place)
+            printed = machines.run(machine, [sys.executable, "-c", code], block.location)
         else:
-            printed = machines.run(machine, machines.script(machine, block.text), block.place)
+            printed = machines.run(machine, machines.script(machine, block.text), block.location)
 
 
 @pytest.fixture(scope="module")
@@ -211,9 +211,9 @@ def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_pa
     examples = [block for block in BLOCKS if block.marks.get("file") == "node.yaml"]
     assert len(examples) > 10
     for block in examples:
-        assert not re.search(r"(?m)^(cluster|node|data|credentials):", block.text), block.place
-        (tmp_path / block.place).write_text(block.text)
-        assert load_config(tmp_path / block.place, cluster.settings("A")).node == "A"
+        assert not re.search(r"(?m)^(cluster|node|data|credentials):", block.text), block.location
+        (tmp_path / block.location).write_text(block.text)
+        assert load_config(tmp_path / block.location, cluster.settings("A")).node == "A"
 
 
 @pytest.mark.slow

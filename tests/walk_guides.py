@@ -67,7 +67,7 @@ exec cp "${@:1:$#-1}" "$WALK/${target%%:*}/home/you/${target#*:}"
 
 @dataclass
 class Outcome:
-    """What became of one page. Blocks are given by their places."""
+    """What became of one page. Blocks are given by their locations."""
 
     page: str
     ran: set[str] = field(default_factory=set)
@@ -127,9 +127,9 @@ class Walk:
                 self._prepare(*step.split())
             for machine in machines_of(block):
                 printed = self._run(machine, block)
-                outcome.ran.add(block.place)
+                outcome.ran.add(block.location)
             if is_sample(block) and previous is not None and machines_of(previous):
-                outcome.samples[block.place] = self._output_for(block, previous, printed)
+                outcome.samples[block.location] = self._output_for(block, previous, printed)
             previous = block
 
     def _output_for(self, sample: Block, command: Block, printed: str) -> str:
@@ -163,7 +163,7 @@ class Walk:
             peer.wait(90)
 
     def _run(self, machine: str, block: Block) -> str:
-        log = self._folder / f"{block.place}.{machine}"
+        log = self._folder / f"{block.location}.{machine}"
         for name in block.marks.get("needs", "").split():
             database = self._folder / machine / "home/you" / name
             make_games(database)
@@ -172,8 +172,8 @@ class Walk:
             self._end(machine, signal.SIGTERM)
             *settings, command = block.text.splitlines()
             peer = self._peers[machine] = self._start(machine, "\n".join([*settings, f"exec {command}"]), log)
-            until(lambda: "ready: " in log.read_text() or peer.poll() is not None, block.place)
-            assert peer.poll() is None, f"{block.place}: {log.read_text()}"
+            until(lambda: "ready: " in log.read_text() or peer.poll() is not None, block.location)
+            assert peer.poll() is None, f"{block.location}: {log.read_text()}"
             if joined := re.search(r"ready: ((\w+)-\w{12}) ", log.read_text()):
                 self._actual.setdefault(PLAYER.replace("node", joined[2]), joined[1])
         else:
@@ -184,8 +184,8 @@ class Walk:
                 code = shell.wait(240)
             except subprocess.TimeoutExpired:
                 os.killpg(shell.pid, signal.SIGKILL)
-                raise AssertionError(f"{block.place}: it does not end\n{log.read_text()}") from None
-            assert code == 0, f"{block.place}: exit {code}\n{log.read_text()}"
+                raise AssertionError(f"{block.location}: it does not end\n{log.read_text()}") from None
+            assert code == 0, f"{block.location}: exit {code}\n{log.read_text()}"
         printed = log.read_text()
         for written, actual in self._actual.items():
             printed = printed.replace(actual, written)
@@ -256,16 +256,16 @@ def walk_page(site: Path, page: str) -> Outcome:
 
 def compare_samples(outcome: Outcome) -> None:
     for block in PAGES[outcome.page]:
-        printed = outcome.samples.get(block.place)
+        printed = outcome.samples.get(block.location)
         if printed is not None and (lines := unprinted(block.text, printed)):
-            outcome.failures.append(f"{block.place}: {lines} is not in the output:\n{printed}")
+            outcome.failures.append(f"{block.location}: {lines} is not in the output:\n{printed}")
 
 
 def write_samples(outcome: Outcome) -> None:
     lines = TEXTS[outcome.page].splitlines(keepends=True)
     for block in reversed(PAGES[outcome.page]):
-        if "sample" in block.marks and block.place in outcome.samples:
-            lines[block.line : block.line + block.text.count("\n")] = [outcome.samples[block.place]]
+        if "sample" in block.marks and block.location in outcome.samples:
+            lines[block.line : block.line + block.text.count("\n")] = [outcome.samples[block.location]]
     PATHS[outcome.page].write_text("".join(lines), encoding="utf-8")
 
 
@@ -290,10 +290,10 @@ def report(outcomes: list[Outcome]) -> None:
     skipped: dict[str, list[str]] = defaultdict(list)
     for outcome in outcomes:
         for block in PAGES[outcome.page]:
-            if block.place not in outcome.ran and block.place not in outcome.samples:
-                skipped[why_skipped(block)].append(block.place)
-    for reason, places in sorted(skipped.items()):
-        print(f"skipped, {reason}: {' '.join(places)}")
+            if block.location not in outcome.ran and block.location not in outcome.samples:
+                skipped[why_skipped(block)].append(block.location)
+    for reason, locations in sorted(skipped.items()):
+        print(f"skipped, {reason}: {' '.join(locations)}")
     total = sum(len(PAGES[outcome.page]) for outcome in outcomes)
     ran = sum(len(outcome.ran) for outcome in outcomes)
     samples = sum(len(outcome.samples) for outcome in outcomes)

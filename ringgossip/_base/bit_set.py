@@ -26,10 +26,10 @@ def bits_of(chunks: int) -> Iterator[int]:
             yield chunks.bit_length() - 1
         return
     packed = chunks.to_bytes((chunks.bit_length() + 7) // 8, "little")
-    find, place = packed.translate(_NOT_ZERO).find, -1
-    while (place := find(1, place + 1)) >= 0:
-        for bit in _BITS_OF_BYTE[packed[place]]:
-            yield 8 * place + bit
+    find, index = packed.translate(_NOT_ZERO).find, -1
+    while (index := find(1, index + 1)) >= 0:
+        for bit in _BITS_OF_BYTE[packed[index]]:
+            yield 8 * index + bit
 
 
 def set_of(chunks: Iterable[int]) -> int:

@@ -42,7 +42,7 @@ class Survey(Generic[T]):
 
 
 class Worklist(Generic[T]):
-    """A queue without duplicates. An item keeps its place, so that frequent additions starve none."""
+    """A queue without duplicates. An item keeps its position, so that frequent additions starve none."""
 
     def __init__(self, items: Iterable[T] = ()) -> None:
         self._items = OrderedDict.fromkeys(items)  # A dict gets slow when its first items are deleted.

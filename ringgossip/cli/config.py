@@ -248,10 +248,7 @@ def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str,
     unset = {
         key for key in _FROM_JOINING if draft and not config.origin(key).startswith(str(path and path.name))
     }
-    entries = [
-        (described, None if described.key in unset else _value(config, described.key))
-        for described in key_descriptions()
-    ]
+    entries = [(one, None if one.key in unset else _value(config, one.key)) for one in key_descriptions()]
     shown: dict[str, Any] = {
         "file": None if path is None else str(path),
         "config": {described.key: plain(value) for described, value in entries},
@@ -271,15 +268,10 @@ def _status_of(data: Path) -> dict[str, Any] | None:
 
 def _as_table(config: PeerConfig, entries: list[tuple[KeyDescription, Any]], with_origin: bool) -> str:
     # The value is the last column because only it can be long.
-    rows = [
-        (
-            described.name,
-            *([config.origin(described.key)] if with_origin else []),
-            described.unit or " ",
-            _text(value),
-        )
-        for described, value in entries
-    ]
+    rows = []
+    for described, value in entries:
+        origin = [config.origin(described.key)] if with_origin else []
+        rows.append((described.name, *origin, described.unit or " ", _text(value)))
     return table(("key", *(["origin"] if with_origin else []), "unit", "value"), rows)
 
 

@@ -195,10 +195,10 @@ def _foreign_keys(
 ) -> list[tuple[Table, tuple[tuple[str, str], ...]]]:
     """Return the foreign keys from table `name` to tables in `found`, as (table, column pairs)."""
     keys: dict[int, list[tuple[int, str, str, str | None]]] = {}
-    for number, place, table, own, other, *_ in database.execute(
+    for number, position, table, own, other, *_ in database.execute(
         f"PRAGMA {schema}.foreign_key_list({quoted(name)})"
     ):
-        keys.setdefault(number, []).append((place, str(table), str(own), other))
+        keys.setdefault(number, []).append((position, str(table), str(own), other))
     read = []
     for _, parts in sorted(keys.items(), reverse=True):  # in declaration order
         table = found.get(parts[0][1].lower())
@@ -207,7 +207,9 @@ def _foreign_keys(
         primary = primary_key(database, schema, table.name)
         if any(other is None for *_, other in parts) and len(primary) != len(parts):
             continue  # The foreign key does not match the parent's primary key.
-        pairs = [(own, primary[place] if other is None else str(other)) for place, _, own, other in parts]
+        pairs = [
+            (own, primary[position] if other is None else str(other)) for position, _, own, other in parts
+        ]
         read.append((table, tuple(pairs)))
     return read
 
@@ -534,8 +536,8 @@ def _row_reader(
             names.append(table.numbered)
             counted.append(table.name)
         columns = ", ".join(limited(f"theirs.{quoted(name)}") for name in names) or "NULL"
-        places = [(place, of) for place, of in enumerate(counted, 1) if of in numbered]
-        reads.append((f"SELECT plan.at, {columns} FROM {shape.rows(table, 'main')}", places))
+        positions = [(position, of) for position, of in enumerate(counted, 1) if of in numbered]
+        reads.append((f"SELECT plan.at, {columns} FROM {shape.rows(table, 'main')}", positions))
 
     def read(games: int) -> list[list[list[str]]]:
         ranks: dict[tuple[str, int, Any], int] = {}
@@ -547,16 +549,16 @@ def _row_reader(
             firsts.setdefault((name, at), rank)
         held: list[list[list[str]]] = [[[] for _ in reads] for _ in range(games)]
         left = max_bytes
-        for child, (query, places) in enumerate(reads):
+        for child, (query, positions) in enumerate(reads):
             with closing(database.execute(query)) as cursor:
                 for row in cursor:
                     at, values = row[0], list(row)
                     left -= sum(map(_size, values))
                     if left < 0:
                         raise TooLarge
-                    for place, of in places:
-                        found = ranks.get((of, at, values[place]))
-                        values[place] = None if found is None else found - firsts[of, at]
+                    for position, of in positions:
+                        found = ranks.get((of, at, values[position]))
+                        values[position] = None if found is None else found - firsts[of, at]
                     held[at][child].append(repr(tuple(values[1:])))
         for tables in held:
             for rows in tables:

@@ -128,7 +128,7 @@ class GameLedger:
     def covered(self, record: Record) -> set[bytes]:
         """Check all games against a version that is to be a base. Return the roots whose games survive.
 
-        After a loss the ledger begins again with this version, so that only one chain has to stay.
+        After a loss the ledger restarts with this version, so that only one chain has to stay.
         """
         with suppress(*_ERRORS), self._opened(record) as (database, shape, _):
             run, sequence = database.execute, record.sequence

@@ -1,10 +1,10 @@
 """Copy the rows of games from the attached source into a collected database, all inside SQLite.
 
-Many nodes write games into SQLite databases of their own. The collector merges these *sources* into a
-*collected database*, whose schema is the union of theirs (`tables.py`). On our connection, `main` is the
-collected database, and one source is attached as `source`.
+Many nodes write games into SQLite databases of their own. The collector merges these sources into one
+database, whose schema is the union of theirs (`tables.py`). On our connection, `main` is that collected
+database, and one source is attached as `source`.
 
-A game is one row of the *root* table, such as `games`, plus its rows in the *child* tables, such as
+A game is one row of the *root table*, such as `games`, plus its rows in the child tables, such as
 `game_moves`. A `Shape` (`games.py`) describes these tables as a source has them, each as a `Table`:
 
 - `link`: the column with the game's id. A game may have another id here than in its source.

@@ -188,13 +188,13 @@ class Reading:
         return rows
 
     def _row(self, values: tuple[Any, ...]) -> GameRow:
-        rules, places = self._rules, self._column_index
-        position, id_ = values[0], values[places[self._shape.root.link.lower()]]
+        rules, index_of = self._rules, self._column_index
+        position, id_ = values[0], values[index_of[self._shape.root.link.lower()]]
         reason, total = "", None
         if rules.are_games:
-            total = values[places["total_moves"]]
-            reason = left_out(values[places["game_status"]], total)
-        name = database_name(rules.root, [values[places[column.lower()]] for column in rules.by])
+            total = values[index_of["total_moves"]]
+            reason = left_out(values[index_of["game_status"]], total)
+        name = database_name(rules.root, [values[index_of[column.lower()]] for column in rules.by])
         game = reason or (GameToRead(id_, row_mark(values[1:]), name, total) if name else NO_GROUP)
         return _unusable(position, id_) or GameRow(position, id_, game)
 
@@ -265,6 +265,6 @@ def _unusable(position: Any, id_: Any) -> GameRow | None:
     """Return a skipped `GameRow` if the id is NULL or invalid UTF-8, so unusable for lookups; else None."""
     if id_ is None:
         return GameRow(position, f"rowid {position}", f"{SKIPPED}its id is NULL")
-    return (
-        None if _is_valid(id_) else GameRow(position, printable(id_), f"{SKIPPED}its id is not valid UTF-8")
-    )
+    if not _is_valid(id_):
+        return GameRow(position, printable(id_), f"{SKIPPED}its id is not valid UTF-8")
+    return None

@@ -273,16 +273,13 @@ def map_of(name: Type, entry: Type, example: str) -> Type:
             pairs = list(value.items()) if isinstance(value, Mapping) else [()] * (MAX_ENTRIES + 1)
         if len(pairs) > MAX_ENTRIES:
             raise ValueError(f"must be at most {MAX_ENTRIES} names and values, for example {example}")
-        invalid_values: list[InvalidValue] = []
+        invalid: list[InvalidValue] = []
         found = tuple(
-            (
-                _read(name, left, folder, str(left), invalid_values),
-                _read(entry, right, folder, str(left), invalid_values),
-            )
+            (_read(name, left, folder, str(left), invalid), _read(entry, right, folder, str(left), invalid))
             for left, right in pairs
         )
-        if invalid_values:
-            raise Invalid(invalid_values)
+        if invalid:
+            raise Invalid(invalid)
         return found
 
     return Type(read, entry.unit, is_yaml=True)

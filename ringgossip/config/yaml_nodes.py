@@ -139,7 +139,7 @@ def read_text(text: str, path: str) -> Document:
         column = error.position - text.rfind("\n", 0, error.position)
         raise ConfigError(f"{path}:{line}:{column}: a control character is not allowed in YAML") from None
     except (_TooMuch, RecursionError) as error:
-        much = error if isinstance(error, _TooMuch) else _TooMuch(_deep_place(text), _DEEP)
+        much = error if isinstance(error, _TooMuch) else _TooMuch(_too_deep_position(text), _DEEP)
         where = f"{path}:{much.position.line}:{much.position.column}"
         raise ConfigError(f"{where}: {much}; is it a configuration file?") from None
     return document
@@ -190,7 +190,7 @@ class _TooMuch(Exception):
 _DEEP = "is nested too deeply"
 
 
-def _deep_place(text: str) -> FilePosition:
+def _too_deep_position(text: str) -> FilePosition:
     """Return where the nesting gets too deep. Uses the event API, which does not recurse."""
     depth = 0
     for event in yaml.parse(text, Loader=_Loader):
@@ -210,7 +210,7 @@ class _Walk:
 
     def value(self, node: yaml.Node, path: KeyPath) -> Any:
         self._count(node, len(path))
-        self._document.values[path] = _place(node)
+        self._document.values[path] = _position(node)
         if isinstance(node, yaml.MappingNode):
             return self._mapping(node, path)
         if isinstance(node, yaml.SequenceNode):
@@ -221,10 +221,10 @@ class _Walk:
         # Count values, because nested aliases can expand a few lines to billions of them.
         self._left -= 1
         if self._left < 0:
-            raise _TooMuch(_place(node), "holds too many values")
+            raise _TooMuch(_position(node), "holds too many values")
         if depth >= MAX_DEPTH:
             # An alias can make a value contain itself.
-            raise _TooMuch(_place(node), _DEEP)
+            raise _TooMuch(_position(node), _DEEP)
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath) -> dict[str, Any]:
         found: dict[str, Any] = {}
@@ -241,7 +241,7 @@ class _Walk:
         merged: dict[str, tuple[FilePosition, yaml.Node]] = {}
         own: dict[str, tuple[FilePosition, yaml.Node]] = {}
         for key_node, value_node in node.value:
-            position, key = _place(key_node), key_node.value
+            position, key = _position(key_node), key_node.value
             if depth > len(path):
                 self._count(key_node, depth)
             if not isinstance(key_node, yaml.ScalarNode):
@@ -257,10 +257,8 @@ class _Walk:
                             position, (*path, key), "must be a block or a list of blocks, as in `<<: *name`"
                         )
             elif key in own:
-                first = own[key][0].line
-                self._problem(
-                    position, (*path, key), f"appears a second time (first on line {first}); keep one"
-                )
+                text = f"appears a second time (first on line {own[key][0].line}); keep one"
+                self._problem(position, (*path, key), text)
             else:
                 own[key] = position, value_node
         return merged | own
@@ -271,18 +269,20 @@ class _Walk:
             return None
         if kind in ("str", "merge"):
             if text[:1] in _CURLY and text[-1:] in _CURLY and len(text) > 1:
-                self._problem(_place(node), path, f"{text[0]} is not a quotation mark in YAML: write ' or \"")
+                self._problem(
+                    _position(node), path, f"{text[0]} is not a quotation mark in YAML: write ' or \""
+                )
             return text
         if kind == "bool" and BOOL.match(text):
             return read_bool(text)
         if kind in ("int", "float") and FLOAT.match(text):
             return read_number(text)
-        self._problem(_place(node), path, f"{text!r} is not a valid {node.tag.rpartition(':')[2]}")
+        self._problem(_position(node), path, f"{text!r} is not a valid {node.tag.rpartition(':')[2]}")
         return None
 
     def _problem(self, position: FilePosition, path: KeyPath, text: str) -> None:
         self._document.problems.append(Problem(position, dotted(path), text))
 
 
-def _place(node: yaml.Node) -> FilePosition:
+def _position(node: yaml.Node) -> FilePosition:
     return FilePosition(node.start_mark.line + 1, node.start_mark.column + 1)

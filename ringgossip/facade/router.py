@@ -1,8 +1,8 @@
 """`SyncRouter`: which nodes may receive a kind, answered from the local peer's member list.
 
-This is a compatibility layer for programs written for RingRift's rsync-based sync daemon (the *older
-daemon*), and keeps that daemon's names and parameters. New programs do not need it, because peers choose
-their receivers themselves. See `docs/guides/migrate-from-the-sync-daemon.md`.
+This is a compatibility layer for programs written for RingRift's older, rsync-based sync daemon, and keeps
+that daemon's names and parameters. New programs do not need it, because peers choose their receivers
+themselves. See `docs/guides/migrate-from-the-sync-daemon.md`.
 """
 
 import contextlib

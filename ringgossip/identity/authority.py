@@ -181,9 +181,9 @@ def retire(folder: Path, node: str, *, replaced: bool = False) -> tuple[bytes, i
 
 def _is_token_node(name: str, similar: list[str]) -> bool:
     """Return whether `name` ends in a key's hash, and is not just a typo of the enrolled names `similar`."""
-    ended_versions = [each[-NAME_HASH_CHARACTERS:] for each in similar]
+    endings = [each[-NAME_HASH_CHARACTERS:] for each in similar]
     suffix = _TOKEN_NODE_SUFFIX.search(name)
-    return suffix is not None and not difflib.get_close_matches(suffix[0], ended_versions, cutoff=0.75)
+    return suffix is not None and not difflib.get_close_matches(suffix[0], endings, cutoff=0.75)
 
 
 def order_gossip_key(folder: Path) -> KeyOrder:

@@ -252,11 +252,11 @@ def test_last_mount_on_a_path_determines_the_file_system(
     mounted = tmp_path / "my disk"
     mounted.mkdir()
     table = tmp_path / "mountinfo"
-    place = str(mounted).replace(" ", "\\040")
+    mount_point = str(mounted).replace(" ", "\\040")
     table.write_text(
         "1 0 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n"
-        f"2 1 0:5 / {place} rw - xfs /dev/sdb rw\n"
-        f"3 1 0:6 / {place} rw,noatime master:1 - nfs4 host:/data rw\n"
+        f"2 1 0:5 / {mount_point} rw - xfs /dev/sdb rw\n"
+        f"3 1 0:6 / {mount_point} rw,noatime master:1 - nfs4 host:/data rw\n"
     )
     monkeypatch.setattr("ringgossip.cli.data_disk.mount_of", lambda folder: mounted)
     assert file_system_of(mounted / "below", table) == "nfs4"

@@ -259,8 +259,8 @@ def test_panels_use_exported_metrics_and_do_not_overlap(capsys: Captured, metric
         [target] = panel["targets"]
         assert named(target["expr"]) and named(target["expr"]) <= metrics, panel["title"]
         assert '{instance=~"$instance"}' in target["expr"]
-        place = panel["gridPos"]
-        columns, rows = range(place["x"], place["x"] + place["w"]), range(place["y"], place["y"] + place["h"])
+        grid = panel["gridPos"]
+        columns, rows = range(grid["x"], grid["x"] + grid["w"]), range(grid["y"], grid["y"] + grid["h"])
         cells = {(column, row) for column in columns for row in rows}
         assert columns.stop <= 24 and not cells & taken
         taken |= cells

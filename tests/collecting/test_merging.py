@@ -591,12 +591,12 @@ def play_nested(path: Path, episodes: dict[int, str], frame: str = "") -> None:
             ):
                 database.execute(f"DELETE FROM {table} WHERE {where}", (episode,))
             last = None
-            for place, action in enumerate(actions):
+            for position, action in enumerate(actions):
                 step = "INSERT INTO steps(episode, action, after) VALUES(?, ?, ?)"
                 last = database.execute(step, (episode, action, last)).lastrowid
-                name = f"{frame}{episode}-{place}"
+                name = f"{frame}{episode}-{position}"
                 database.execute("INSERT INTO frames VALUES(?, ?, ?)", (name, last, action.upper()))
-                database.execute("INSERT INTO labels VALUES(?, ?)", (name, str(place)))
+                database.execute("INSERT INTO labels VALUES(?, ?)", (name, str(position)))
             database.execute("INSERT INTO episodes VALUES(?, 'cart', ?)", (episode, last))
 
 

@@ -544,8 +544,10 @@ consolidation:
     assert load(tmp_path, text, around).collect.enabled
     with pytest.raises(ConfigError) as refusal:
         load(tmp_path, f"{SMALL}consolidation: {{enabled: true, min_disk_free_gb: much}}\nrole: 7\n")
-    places = [line.partition("node.yaml:")[2].partition(" ")[0] for line in str(refusal.value).splitlines()]
-    assert places == ["5:50:", "6:7:"]
+    positions = [
+        line.partition("node.yaml:")[2].partition(" ")[0] for line in str(refusal.value).splitlines()
+    ]
+    assert positions == ["5:50:", "6:7:"]
 
 
 def test_https_has_a_variable_under_both_names() -> None:

@@ -125,7 +125,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             decode, PeerMisbehaved, tuple(map(bytes.fromhex, json.loads(GOLDEN.read_text()).values()))
         ),
         "frames": Decoder(read_frames, PeerMisbehaved, (pack_frame(b"one") + pack_frame(b"x" * 3000),)),
-        "card": Decoder(read_meta, PeerMisbehaved, (metadata_of("alice").packed,)),
+        "node metadata": Decoder(read_meta, PeerMisbehaved, (metadata_of("alice").packed,)),
         "record": Decoder(lambda data: unpack_record(data).metadata, PeerMisbehaved, (record.packed,)),
         "certificate": Decoder(NodeCertificate.parse, PeerMisbehaved, (alice.certificate.der, joined.der)),
         "grant": Decoder(Grant.parse, PeerMisbehaved, (token.grant.der,)),

@@ -37,7 +37,7 @@ from ringgossip.wire.messages import Hello, Message
 from ringgossip.wire.seal import Opener, Sealer
 from tests.helpers.waiting import until_async
 
-HELLO = Hello(1, 1, b"nonce---", b"card")
+HELLO = Hello(1, 1, b"nonce---", b"meta")
 
 
 @dataclass

@@ -22,13 +22,13 @@ def content(length: int, seed: int = 0) -> bytes:
 
 def manifest_of(data: bytes, chunk_size: int = MIB) -> Manifest:
     view = memoryview(data)
-    place = 0
+    position = 0
 
     def read_into(buffer: memoryview) -> int:
-        nonlocal place
-        piece = view[place : place + len(buffer)]
+        nonlocal position
+        piece = view[position : position + len(buffer)]
         buffer[: len(piece)] = piece
-        place += len(piece)
+        position += len(piece)
         return len(piece)
 
     return Manifest(len(data), chunk_size, hash_stream(read_into, len(data), chunk_size))

@@ -170,9 +170,9 @@ def test_random_bytes_are_refused_and_nothing_else_happens(data: bytes) -> None:
 
 
 @given(st.integers(0, 10_000), st.integers(1, 255))
-def test_no_byte_of_a_certificate_can_be_changed(cluster, place: int, change: int) -> None:
+def test_no_byte_of_a_certificate_can_be_changed(cluster, position: int, change: int) -> None:
     der = bytearray(certificate_in(cluster.alice).der)
-    der[place % len(der)] ^= change
+    der[position % len(der)] ^= change
     try:
         parsed = NodeCertificate.parse(bytes(der))
     except PeerMisbehaved:

@@ -75,9 +75,9 @@ def test_token_is_one_shell_safe_line(text: str) -> None:
 
 @given(st.data())
 def test_wrong_character_is_detected_without_leaking_the_token(text: str, data: st.DataObject) -> None:
-    place = data.draw(st.integers(0, len(text) - 1))
-    wrong = data.draw(st.sampled_from([one for one in CHARACTERS + "!é" if one != text[place]]))
-    said = refusal(text[:place] + wrong + text[place + 1 :])
+    position = data.draw(st.integers(0, len(text) - 1))
+    wrong = data.draw(st.sampled_from([one for one in CHARACTERS + "!é" if one != text[position]]))
+    said = refusal(text[:position] + wrong + text[position + 1 :])
     assert "\n" not in said
     assert not any(text[at : at + 12] in said for at in range(12, len(text) - 12))
 

@@ -729,7 +729,7 @@ def test_0_7_previous_save_can_be_rolled_back_within_its_week(sandbox: Sandbox) 
         until(lambda path=path, newest=newest: by_reading(path) not in (newest, "gone"), f"{name} to go back")
 
 
-def test_0_7_mirror_with_a_cut_save_markers_and_rotated_games(sandbox: Sandbox) -> None:
+def test_0_7_mirror_with_a_truncated_save_markers_and_rotated_games(sandbox: Sandbox) -> None:
     old = Stored(sandbox, "0.7.0", by_reading)
     folders, player = old.expected["folders"], old.expected["names"]["player"]
     seed = start_0_7(old, "trainer")["address"]

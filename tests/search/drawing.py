@@ -87,7 +87,7 @@ class _Drawing:
         dies = keys["kind"] == "models" and self._dies and self._chance(0.2)
         if is_numbered and self._has_folders and self._has_defaults:
             dies = False  # Without `complete:` that needs an earlier checkpoint, which a training run has.
-        habits = {
+        behaviour = {
             "how": "and died" if dies else self._random.choice(self._ways),
             "folder": is_numbered and self._has_folders,
             "rotate": is_numbered and self._rotates and 2,
@@ -95,7 +95,7 @@ class _Drawing:
         }
         if name == LOG and self._has_report and self._chance(0.5):
             keys = {key: keys[key] for key in ("at", "by", "kind")} | {"name": REPORT}
-        return keys | {key: value for key, value in habits.items() if value}
+        return keys | {key: value for key, value in behaviour.items() if value}
 
     def _peer(self, drawn: Data, saves: list[Data], is_author: bool) -> Data:
         kinds = sorted({keys["kind"] for keys in saves})

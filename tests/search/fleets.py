@@ -37,28 +37,28 @@ class _Fleet:
         return self._choice(list(self._writers)[:2])
 
     def _add_player(self, name: str, start: float) -> None:
-        habits = DATABASE | {"games": 2, "size": self._choice(_SIZES)}
-        habits |= {"wal": name == "b" or self._chance(0.5), "connected": self._chance(0.6)}
+        behaviour = DATABASE | {"games": 2, "size": self._choice(_SIZES)}
+        behaviour |= {"wal": name == "b" or self._chance(0.5), "connected": self._chance(0.6)}
         if self._chance(0.4):
-            habits["pragma"] = self._choice(_PRAGMAS)
-        self._writers[name] = {key: value for key, value in habits.items() if value}
+            behaviour["pragma"] = self._choice(_PRAGMAS)
+        self._writers[name] = {key: value for key, value in behaviour.items() if value}
         every = self._choice((4, 7))
         self._step("play", start, name, **self._writers[name], every=every, until=_END + every)
 
     def _train(self) -> None:
-        habits = {"how": self._choice(WAYS), "size": self._choice((0, 150_000))}
+        behaviour = {"how": self._choice(WAYS), "size": self._choice((0, 150_000))}
         last = self._random.uniform(28, _END)
         if self._chance(0.3):
             for at in (2, 14):
-                self._step("save", at, "a", kind="models", name=MODEL, **habits)
-            habits["how"] = self._choice(("at once", "and died", "until Ctrl-C"))
-            self._step("save", last, "a", kind="models", name=MODEL, **habits)
+                self._step("save", at, "a", kind="models", name=MODEL, **behaviour)
+            behaviour["how"] = self._choice(("at once", "and died", "until Ctrl-C"))
+            self._step("save", last, "a", kind="models", name=MODEL, **behaviour)
             return
-        habits |= {"rotate": self._choice((1, 2)), "folder": self._chance(0.5)}
-        self._step("train", 2, "a", **habits, saves=3, every=8)
+        behaviour |= {"rotate": self._choice((1, 2)), "folder": self._chance(0.5)}
+        self._step("train", 2, "a", **behaviour, saves=3, every=8)
         if self._chance(0.4):
-            habits["how"] = self._choice(("and died", "until Ctrl-C"))
-            self._step("train", last, "a", **habits, delete_first=self._chance(0.6))
+            behaviour["how"] = self._choice(("and died", "until Ctrl-C"))
+            self._step("train", last, "a", **behaviour, delete_first=self._chance(0.6))
 
     # --- episodes ---------------------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ class Obstacles:
             case "not delivered" | "not listed":
                 mirrors = (author for author in self._living() if author.is_mirror)
                 authors = (author for author in mirrors if (author.work / "models" / finding.name).exists())
-                is_in_doubt = any(map(self._has_cut_file, authors))
+                is_in_doubt = any(map(self._has_truncated_file, authors))
             case "delivered twice" | "deleted checkpoint stays":
                 is_in_doubt = finding.name in self._history.left_a_mirror
             case _:
@@ -70,8 +70,10 @@ class Obstacles:
         targets = [item for name in state.decode().split()[1:] for item in history.named(name).values()]
         return not targets or not all(map(history.counts, targets))
 
-    def _has_cut_file(self, author: Machine) -> bool:
+    def _has_truncated_file(self, author: Machine) -> bool:
         """Return whether a killed program has left a part of a save, and `status` names that."""
-        stumps = {path for path in files_in(author.work / "models") if content(path) in self._history.stumps}
-        cut = (path for path in stumps | author.programs.unfinished if path.exists())
-        return any(_is_reported(author, path.name) for path in cut)
+        truncated = {
+            path for path in files_in(author.work / "models") if content(path) in self._history.truncated
+        }
+        present = (path for path in truncated | author.programs.unfinished if path.exists())
+        return any(_is_reported(author, path.name) for path in present)

@@ -88,7 +88,7 @@ class Oracle:
             is_in_folder = path.name in CHECKPOINT
             history.reached["read " + ("a folder" if is_in_folder else path.suffix or path.name)] += 1
             if data not in history.states and not any(log.startswith(data) for log in history.logs):
-                detail = "interrupted" if data in history.stumps else f"{len(data)} bytes: {data[:60]!r}"
+                detail = "interrupted" if data in history.truncated else f"{len(data)} bytes: {data[:60]!r}"
                 yield Finding("unfinished file", machine.name, path.name, detail)
             if is_in_folder and any(
                 labels(content(path.with_name(one))) != labels(data) for one in CHECKPOINT

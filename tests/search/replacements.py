@@ -80,7 +80,7 @@ class ReplacementSteps(HostSteps):
         path, games, now = machine.games / keys["name"], self._history.games, trio.current_time()
         for game in games.values() if not path.exists() else ():
             if (game.host, game.path) == (machine.name, keys["name"]):
-                self._reached["file begun again by a replacement"] += 1
+                self._reached["file recreated by a replacement"] += 1
                 game.superseded_at = min(game.superseded_at, now)
         ids = [f"{machine.name} {len(games) + number}" for number in range(keys["games"])]
         games.update({game_id: Game(machine.name, keys["name"], now) for game_id in ids})

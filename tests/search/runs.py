@@ -32,8 +32,8 @@ def _peers(random: Random, has_defaults: bool) -> list[Data]:
 def draw_run(seed: int, *, has_defaults: bool) -> Data:
     random, workload, now = Random(seed), list[Data](), 4.0
     choice, trainer, spare = random.choice, "a", "b"
-    habits = {"how": choice(WAYS), "rotate": choice((1, 2, 2)), "folder": choice((True, True, False))}
-    habits |= {"best": choice((True, False))} | ({} if has_defaults else {"size": 100_000})
+    behaviour = {"how": choice(WAYS), "rotate": choice((1, 2, 2)), "folder": choice((True, True, False))}
+    behaviour |= {"best": choice((True, False))} | ({} if has_defaults else {"size": 100_000})
 
     def step(word: str, by: str, seconds: float, keys: Data | None = None) -> None:
         nonlocal now
@@ -42,7 +42,7 @@ def draw_run(seed: int, *, has_defaults: bool) -> Data:
 
     def train(**keys: object) -> None:
         saves, every = choice((2, 3, 5)), choice((3, 7))
-        step("train", trainer, 0, habits | {"saves": saves, "every": every} | keys)
+        step("train", trainer, 0, behaviour | {"saves": saves, "every": every} | keys)
         if random.random() < 0.3:
             keys = {"at": round(now + random.random() * saves * every, 2), "seconds": choice((1, 8))}
             step(choice(("crash", "restart")), choice("abc"), 0, keys)
@@ -57,7 +57,7 @@ def draw_run(seed: int, *, has_defaults: bool) -> Data:
             trainer, spare = spare, trainer
             step("wait_all", trainer, choice((1, 8)))
         elif episode == "die":
-            step("train", trainer, 8, habits | {"saves": 1, "how": "and died"})
+            step("train", trainer, 8, behaviour | {"saves": 1, "how": "and died"})
         elif episode == "evaluate":
             step("evaluate", choice((trainer, "all")), choice((1, 8)))
         elif episode == "clear":
@@ -66,6 +66,6 @@ def draw_run(seed: int, *, has_defaults: bool) -> Data:
             train(**{"first": 1} if episode == "begin again" else {})
     if trainer == "b" and random.random() < 0.6:
         step("crash", "a", 2, {"seconds": 70})
-        step("train", trainer, 55, habits | {"saves": 3, "every": 7})
+        step("train", trainer, 55, behaviour | {"saves": 3, "every": 7})
         step("expire", trainer, 0)
     return {"peers": _peers(random, has_defaults), "workload": workload, "faults": []}

@@ -292,14 +292,9 @@ def simulate_command(
             return run_search(chosen, jobs=jobs, engine_name=engine, scheduler=scheduler, as_json=as_json)
         if explain is not None:
             return explain_promise(seed, explain, story=drawn(seed), again=EXPLORE_COMMAND, as_json=as_json)
+        story = drawn(seed)
         return run_one(
-            seed,
-            story=drawn(seed),
-            again=EXPLORE_COMMAND,
-            as_json=as_json,
-            trace=trace,
-            only=only,
-            report=report,
+            seed, story=story, again=EXPLORE_COMMAND, as_json=as_json, trace=trace, only=only, report=report
         )
     file = story_file(story_path)
     if sweep or csv is not None or plot is not None:

@@ -66,9 +66,8 @@ def _text(batch: Batch, faults: list[dict[str, Any]], seconds: float) -> str:
         lines += [f"# Save this story, and run: ringgossip simulate FILE --seed {each['seed']:d}"]
         lines.append(each["yaml"].rstrip())
     for seed in batch.differing:
-        lines.append(
-            f"DIFFERS seed {seed} gave two hashes: {EXPLORE_COMMAND} --seed {seed} --trace FILE, twice"
-        )
+        command = f"{EXPLORE_COMMAND} --seed {seed} --trace FILE"
+        lines.append(f"DIFFERS seed {seed} gave two hashes: {command}, twice")
     if faults or batch.differing:
         lines += ["", f"This failed in {len(batch.failed) + len(batch.differing)} seeds: see above."]
     else:

@@ -321,7 +321,7 @@ def draw(path: Path, panels: Mapping[str, Mapping[str, Curve]], key: str, title:
         numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
         for name, curve in curves.items():
             at = [point[0] if numbers else str(point[0]) for point in curve]
-            low, middle, high = ([point[place] for point in curve] for place in (1, 2, 3))
+            low, middle, high = ([point[index] for point in curve] for index in (1, 2, 3))
             [line] = axes.plot(at, middle, marker="o", label=name or "median")
             axes.fill_between(at, low, high, color=line.get_color(), alpha=0.2, linewidth=0)
         if numbers and values and min(values) > 0 and max(values) >= 10 * min(values):

@@ -26,7 +26,7 @@ from ringgossip.protocol.membership.member_states import MemberStates
 honest = Catalog.sequence_after
 Certificates.revocation = lambda self, certificate: None
 Catalog.sequence_after = lambda self, key: MAX_SEQUENCE if "blocked" in key.name else honest(self, key)
-MemberStates._settle_name = lambda self, card, certificate, now: []
+MemberStates._settle_name = lambda self, metadata, certificate, now: []
 main()
 """,
 )

@@ -69,7 +69,7 @@ def refused(node: Node, reason: str) -> list[str]:
     return [line for line in node.lines if any(words in line for words in told) and reason in line]
 
 
-def place(node: Node) -> tuple[str, int]:
+def address_of(node: Node) -> tuple[str, int]:
     host, _, port = node.address.rpartition(":")
     return host, int(port)
 
@@ -78,7 +78,7 @@ def test_plain_text_is_refused_in_one_line_however_often_it_comes(nodes: list[No
     node = nodes[0]
     before = node.counter("strangers_refused")
     for _ in range(8):
-        with socket.create_connection(place(node), timeout=TIMEOUT) as stranger:
+        with socket.create_connection(address_of(node), timeout=TIMEOUT) as stranger:
             stranger.sendall(b"hello, is anybody there?\r\n\r\n" * 10)
             with contextlib.suppress(OSError):
                 stranger.recv(100)
@@ -91,7 +91,8 @@ def test_idle_connections_time_out_and_do_not_block_members(nodes: list[Node], t
     node = nodes[1]
     with contextlib.ExitStack() as stack:
         silent = [
-            stack.enter_context(socket.create_connection(place(node), timeout=TIMEOUT)) for _ in range(40)
+            stack.enter_context(socket.create_connection(address_of(node), timeout=TIMEOUT))
+            for _ in range(40)
         ]
         nodes[2].kill()
         nodes[2].start()
@@ -112,7 +113,7 @@ def test_random_datagrams_are_counted_and_logged_once(nodes: list[Node]) -> None
         # In bursts that fit the kernel's buffer, so that none is dropped.
         for sent in range(20, 1001, 20):
             for _ in range(20):
-                sender.sendto(rng.randbytes(rng.randrange(1, 1500)), place(node))
+                sender.sendto(rng.randbytes(rng.randrange(1, 1500)), address_of(node))
             until(lambda sent=sent: node.counter("strangers_refused") >= before + sent, "them to be counted")
     lines = [line for line in node.lines if "refused an unauthenticated peer" in line]
     # One line for each kind of malformed datagram.
@@ -139,7 +140,7 @@ def test_expired_certificate_is_refused_and_logged(
     context.set_alpn_protocols([ALPN])
     with (
         pytest.raises((ssl.SSLError, ConnectionError)),
-        socket.create_connection(place(nodes[0]), timeout=TIMEOUT) as plain,
+        socket.create_connection(address_of(nodes[0]), timeout=TIMEOUT) as plain,
         context.wrap_socket(plain, server_hostname=shown) as tls,
     ):
         tls.sendall(b"\0\0\0\1x")

@@ -152,8 +152,8 @@ def by_hand(kind: str, origin: str, chosen: set[str]) -> dict[str, str]:
         codes |= dict.fromkeys(MAY_HOLD, "role")  # self-play nodes take models
     else:
         # A copy in the origin's failure domain does not count, and the NFS pair counts as one domain.
-        places = [name for name in takers if name != origin] + ([] if origin in PAIR else ["nfs"])
-        missing = max(0, COPIES - len(places))
+        domains = [name for name in takers if name != origin] + ([] if origin in PAIR else ["nfs"])
+        missing = max(0, COPIES - len(domains))
         holding = [name for name in MAY_HOLD if name in chosen and name != origin]
         assert len(holding) == missing, (kind, origin, holding)
         codes |= {name: "holder" if name in holding else "not_wanted" for name in MAY_HOLD}

@@ -78,8 +78,7 @@ class Writer:
         """Keep the logs open, and write to them, until cancelled."""
         with ExitStack() as stack:
             files = {
-                path: stack.enter_context(path.open("a", buffering=1))
-                for path in map(self._place, self._logs)
+                path: stack.enter_context(path.open("a", buffering=1)) for path in map(self._path, self._logs)
             }
             while True:
                 await trio.sleep(0.5)
@@ -100,17 +99,17 @@ class Writer:
             else max(saves.values(), default="nothing")
         )
 
-    def _place(self, name: str) -> Path:
+    def _path(self, name: str) -> Path:
         path = Path(os.path.normpath(self._root / name))
         path.parent.mkdir(parents=True, exist_ok=True)
         return path
 
     def _content(self, n: int, verb: str, first: str, second: str, kilobytes: int = 0) -> tuple[Path, bytes]:
         if verb == "write":
-            return self._place(first), FORMATS[second](n, self.random.randbytes(kilobytes * _BYTES_PER_KB))
+            return self._path(first), FORMATS[second](n, self.random.randbytes(kilobytes * _BYTES_PER_KB))
         if verb == "put":
-            return self._place(first), second.replace("{root}", str(self._root)).encode()
-        return self._place(second), self._place(first).read_bytes()
+            return self._path(first), second.replace("{root}", str(self._root)).encode()
+        return self._path(second), self._path(first).read_bytes()
 
     async def _write(self, n: int, path: Path, content: bytes, *, is_killed: bool) -> None:
         self._saves.setdefault(content, n)
@@ -129,10 +128,10 @@ class Writer:
         if verb == "remove":
             remove(self._root / first)
         elif verb == "append":
-            with self._place(first).open("a") as file:
+            with self._path(first).open("a") as file:
                 file.write(f"{n},{self.random.random()}\n")
             touch(self._root / first)
         elif verb == "symlink":
-            self._place(second).symlink_to(first)
+            self._path(second).symlink_to(first)
         else:
-            {"rename": os.rename, "link": os.link}[verb](self._place(first), self._place(second))
+            {"rename": os.rename, "link": os.link}[verb](self._path(first), self._path(second))

@@ -77,7 +77,7 @@ class History:
         self.items: dict[str, Item] = {}  # by label
         self.games: dict[str, Game] = {}  # by id
         self.states: set[bytes] = set()  # each finished state of each file
-        self.stumps: set[bytes] = set()  # what Ctrl-C left of a file
+        self.truncated: set[bytes] = set()  # what Ctrl-C left of a file
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted

@@ -178,7 +178,7 @@ class Programs:
             await self._write(Path(f"{path}{SIDECAR}"), hashlib.sha256(data).hexdigest().encode(), "at once")
 
     async def _write(self, path: Path, data: bytes, how: str, mode: str = "wb") -> None:
-        (self._history.stumps if how == "until Ctrl-C" else self._history.states).add(data)
+        (self._history.truncated if how == "until Ctrl-C" else self._history.states).add(data)
         pieces = _REPORT_PIECES if path.name == REPORT else _PIECES
         size = len(data) // pieces + 1 if how in ("slowly", "and died") else len(data)
         with path.open(mode, buffering=0) as file:
