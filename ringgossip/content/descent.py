@@ -220,7 +220,7 @@ def descent_text(earlier: Record, later: Record) -> str:
         case Descent.OFFLOADED:
             return "the earlier file was offloaded"
         case Descent.NEW_EPOCH if not _is_from_other_folder(earlier, later):
-            return "its file was truncated, replaced or rewritten" if later.is_jsonl else "it was begun again"
+            return "its file was truncated, replaced or rewritten" if later.is_jsonl else "it was recreated"
         case Descent.OLDER_FILE:
             return "its origin published an older file from another data folder"
         case Descent.FEWER_GAMES:

@@ -57,7 +57,7 @@ SITUATIONS = (
     "file added to a delivery",
     "rotation outran the link",
     "run resumed from a delivery",
-    "run begun again",
+    "run restarted",
     "all was delivered",
     "run copied",
     "name reused after offload",

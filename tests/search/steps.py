@@ -237,7 +237,7 @@ class Steps:
         if last is None and keys.get("how") in ACCIDENTS:
             return  # Only `complete:` could tell what a first checkpoint lacks.
         if last is not None and "first" in keys:
-            self._reached["run begun again"] += 1
+            self._reached["run restarted"] += 1
         elif last is not None and not machine.is_own(last):
             self._reached["run resumed from a delivery"] += 1
         first = keys.get("first") or (number(last.name) + 1 if last else 8)

@@ -84,8 +84,8 @@ class FileChanges:
 
     def goes_alone(self, name: str) -> bool:
         """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""
-        is_snapshot = self._settling.seen[name].evidence is Evidence.SNAPSHOT
-        is_database = name in self._findings.databases or is_snapshot
+        seen = self._settling.seen
+        is_database = name in self._findings.databases or seen[name].evidence is Evidence.SNAPSHOT
         return self._is_delivered_or_pruned(name) or self.histories[name].is_log or is_database
 
     def _is_delivered_or_pruned(self, name: str) -> bool:
