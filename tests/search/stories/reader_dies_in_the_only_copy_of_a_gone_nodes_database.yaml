@@ -1,8 +1,3 @@
-# seed: 700221
-# guarantee: a trainer reads each game once, or `status` says why not
-# fault: games delivered twice
-# cause: a player returns as a new node, and a reader writes to the only copy of its earlier database. That file
-#   stays delivered, but no longer counts as held, so `node/continued_games.py` does not compare it.
 peers:
   - {name: a, command: start, share: [], deliver: [{kind: games}]}
   - {name: b, command: join, share: [{kind: games}], deliver: []}
