@@ -22,6 +22,7 @@ from ringgossip.config.environment import configured_data, local_data
 from ringgossip.errors import PeerGone, UsageError
 
 if TYPE_CHECKING:
+    from ringgossip.identity.certificate import Rights
     from ringgossip.identity.tokens import Token
 
 
@@ -210,9 +211,8 @@ _TOKEN_OPTIONS = ("names", "may", "reads", "ephemeral", "expires", "seeds")  # t
     "--may",
     multiple=True,
     metavar="RIGHTS",
-    default=("games,npz",),
-    show_default=True,
-    help="What the nodes may publish: kinds, name patterns such as models:draft-*, all or none.",
+    help="What the nodes may publish: kinds, name patterns such as models:draft-*, all or none. "
+    "[default: as with join.token; without one, games,npz]",
 )
 @reads_option
 @click.option(
@@ -268,14 +268,15 @@ def token_command(
     authority, data = locate(folder, data)
     if is_new:
         require_authority(authority)
+        usual_may, usual_reads = _usual_rights(authority.parent)
         token = make_token(
             authority,
             names,
             validity=EXTENDED_VALIDITY if peer_extends else duration("7d" if expires is None else expires),
             seeds=_parse_seeds(seeds) if seeds else _default_seeds(data),
             ephemeral=ephemeral,
-            may=read_rights(may, "--may"),
-            reads=read_rights(reads, "--reads"),
+            may=read_rights(may, "--may") if may else usual_may,
+            reads=read_rights(reads, "--reads") if reads else usual_reads,
         )
     else:
         token = _join_token(authority.parent)
@@ -308,6 +309,16 @@ def token_command(
         note(f"To revoke it: ringgossip revoke {quoted(*subject)}")
     if output is None or as_json:
         emit(result, as_json, token.text)
+
+
+def _usual_rights(data: Path) -> tuple["Rights", "Rights"]:
+    """Return what the nodes of a new token may publish and read, unless the user says otherwise."""
+    from ringgossip.identity.tokens import DEFAULT_RIGHTS
+
+    if not os.path.lexists(data / JOIN_TOKEN):
+        return DEFAULT_RIGHTS, None
+    grant = _join_token(data).grant
+    return grant.may, grant.reads
 
 
 def _join_token(data: Path) -> "Token":

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     multiple=True,
     metavar="RIGHTS",
     help="What joining machines may publish: kinds, name patterns, all or none. "
-    "[default: games,npz, and your own names that this machine delivers and does not share]",
+    "[default: games, npz and your own names, except what this machine sends out]",
 )
 @reads_option
 @peer_options
@@ -134,11 +134,13 @@ def start_command(
 def _default_may(config: PeerConfig) -> tuple[str, ...]:
     """Return what the token may publish unless --may is given.
 
-    With `--deliver rollouts=./in`, this machine waits for the others' rollouts. But if it also shares a name,
-    it may be their only intended author, as with the built-in `models`.
+    With `--deliver rollouts=./in`, this machine waits for the others' rollouts. But if it shares a kind, it
+    may be the only intended author, as with `models`. Games and npz that it also delivers are everyone's.
     """
     shared = {share.kind for share in config.share}
-    return (*(DEFAULT_RIGHTS or ()), *(kind for kind in config.named_kinds if kind not in shared))
+    delivered = {rule.kind for rule in config.deliver}
+    built_in = [kind for kind in DEFAULT_RIGHTS or () if kind in delivered or kind not in shared]
+    return (*built_in, *(kind for kind in config.named_kinds if kind not in shared))
 
 
 def _node_name() -> str:

@@ -21,7 +21,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -249,16 +249,16 @@ def sign_grant(
     validity: float,
     may: Rights = None,
     reads: Rights = None,
+    check: Callable[[Grant, AuthorityCertificate], None] = lambda *_: None,
 ) -> tuple[Grant, AuthorityCertificate]:
     """Let the holder of `key` admit nodes whose names start with `prefix`, for `validity` seconds.
 
     `may` and `reads` are what those nodes may publish and read (None: everything). Returns the grant and the
-    authority's certificate. Raises `CredentialsError`.
+    authority's certificate. If `check` raises, no token is recorded. Raises `CredentialsError`.
     """
     token = TOKEN_NAMES + base64.b32encode(secrets.token_bytes(5)).decode().lower()
     try:
         with _authority(folder) as authority:
-            authority.next_generation(token)
             now = time.time()
             # The grant has no node name, so no release mistakes it for a node certificate.
             subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, token)])
@@ -268,7 +268,10 @@ def sign_grant(
             extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
             builder = builder.add_extension(extension, critical=False)
             der = _with_rights(builder, may, reads).sign(authority.key, None).public_bytes(Encoding.DER)
-            return Grant.parse(der), authority.certificate
+            grant = Grant.parse(der)
+            check(grant, authority.certificate)
+            authority.next_generation(token)
+            return grant, authority.certificate
     except OSError as error:
         raise CredentialsError(f"cannot make a token with {folder}: {error.strerror}") from error
 

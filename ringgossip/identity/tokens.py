@@ -36,13 +36,13 @@ from ringgossip.identity.authority import (
 )
 from ringgossip.identity.certificate import (
     EXTENSION,
+    MAX_CERTIFICATE_BYTES,
     MAX_GENERATION,
     NAME_HASH_CHARACTERS,
     AuthorityCertificate,
     Grant,
     NodeCertificate,
     Rights,
-    pack_rights,
 )
 from ringgossip.identity.extension import claimed_by
 from ringgossip.identity.files import (
@@ -76,9 +76,6 @@ _PREFIX = "ringgossip1_"
 _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
 _HEAD_BYTES = 6
 _MAX_FILE_BYTES = 1 << 16
-# Max size of a token's encoded rights. They must fit in a node certificate, which is limited to 1024 bytes.
-_MAX_RIGHTS_BYTES = 110
-_EXTENSION_BYTES = 30  # what the extension for read rights takes of that, besides its content
 _COPY_ADVICE = "copy the whole line that `ringgossip token` printed"
 
 
@@ -134,11 +131,15 @@ def make_token(
         raise UsageError("a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT")
     for seed in seeds:
         Address.parse(seed)
-    size = len(pack_rights(may or ())) + (0 if reads is None else _EXTENSION_BYTES + len(pack_rights(reads)))
-    if size > _MAX_RIGHTS_BYTES:
-        raise UsageError("these rights are too long for a token: give fewer, or names with an asterisk")
     key = Ed25519PrivateKey.generate()
-    grant, authority = sign_grant(folder, prefix, key, validity, may, reads)
+
+    def require_room(grant: Grant, authority: AuthorityCertificate) -> None:
+        """Each node's certificate contains the grant."""
+        largest = _certificate(Token(grant, authority, seeds, ephemeral, key), key, MAX_GENERATION)
+        if len(largest) > MAX_CERTIFICATE_BYTES:
+            raise UsageError("these rights are too long for a token: give fewer, or names with an asterisk")
+
+    grant, authority = sign_grant(folder, prefix, key, validity, may, reads, require_room)
     return Token(grant, authority, seeds, ephemeral, key)
 
 
