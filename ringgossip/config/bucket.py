@@ -1,6 +1,7 @@
 """The `bucket:` block of node.yaml. It never holds keys; `bucket/s3.py` finds those."""
 
 import re
+from dataclasses import replace
 
 from ringgossip.config.model import key, section
 from ringgossip.config.values import DAY, KIND_LIST, SWITCH, TEXT, one_of, seconds
@@ -35,9 +36,7 @@ class Bucket:
         "keys: from AWS_* or ~/.aws; instance: the machine's role",
         default="keys",
     )
-    kinds: tuple[str, ...] | None = key(
-        KIND_LIST, "kinds to upload and fetch; none: all but files", default=None
-    )
+    kinds: tuple[str, ...] | None = key(KIND_LIST, "kinds to upload and fetch; none: all", default=None)
     write: bool = key(SWITCH, "upload; false: only read", default=True)
     interval_seconds: float = key(
         seconds(0, DAY), "shortest time between uploads of a database", default=60.0
@@ -46,9 +45,12 @@ class Bucket:
 
     @property
     def stored_kinds(self) -> tuple[str, ...]:
-        """`kinds`, or by default those whose files do not grow."""
-        usual = tuple(name for name, kind in KINDS.items() if not kind.appends)
-        return usual if self.kinds is None else self.kinds
+        """`kinds`, or all built-in and registered ones."""
+        return tuple(KINDS) if self.kinds is None else self.kinds
+
+    def with_names(self, named_kinds: tuple[str, ...]) -> "Bucket":
+        """Return the settings of a node whose folders have these names of the user's own."""
+        return self if self.kinds is not None else replace(self, kinds=(*KINDS, *named_kinds))
 
     def __post_init__(self) -> None:
         if self.prune and not self.write:

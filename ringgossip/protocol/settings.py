@@ -364,7 +364,7 @@ def rules_of(config: PeerConfig) -> RuleSettings:
         interval=_changed(config.interval_seconds, PLANS["hybrid"].interval),
         ephemeral_interval=_changed(config.ephemeral_interval_seconds, PLANS["ephemeral"].interval),
         collects=config.collect.enabled,
-        bucket=config.bucket,
+        bucket=config.bucket and config.bucket.with_names(config.named_kinds),
         deliver=config.deliver,
         copies_given=config.origins.get("copies", "default") != "default",
     )
