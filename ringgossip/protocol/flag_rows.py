@@ -131,20 +131,23 @@ def store_extension_order(packed: bytes, in_force: bool) -> PersistFlag:
 class MemberRow(NamedTuple):
     """A remembered member as it is stored. It stays text, so that a damaged row can be deleted too."""
 
-    kind: str
+    kind: str  # the words `ephemeral` and `left`, as far as they apply
     peer: str
     addresses: str
 
     @classmethod
-    def of(cls, peer: PeerId, addresses: Iterable[Address], ephemeral: bool) -> "MemberRow":
+    def of(
+        cls, peer: PeerId, addresses: Iterable[Address], ephemeral: bool, has_left: bool = False
+    ) -> "MemberRow":
         """Return the row of a member."""
-        return cls("ephemeral" if ephemeral else "", peer.hex(), " ".join(map(str, addresses)))
+        words = ["ephemeral"] * ephemeral + ["left"] * has_left
+        return cls(" ".join(words), peer.hex(), " ".join(map(str, addresses)))
 
-    def parse(self) -> tuple[PeerId, tuple[Address, ...], bool] | None:
+    def parse(self) -> tuple[PeerId, tuple[Address, ...], bool, bool] | None:
         """Return the arguments of `of`, or None if the row is damaged."""
         try:
             addresses = tuple(map(Address.parse, self.addresses.split()))
-            return PeerId(bytes.fromhex(self.peer)), addresses, bool(self.kind)
+            return PeerId(bytes.fromhex(self.peer)), addresses, "ephemeral" in self.kind, "left" in self.kind
         except (ValueError, UsageError):
             return None
 

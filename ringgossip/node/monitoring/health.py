@@ -184,12 +184,13 @@ def _artifacts_are(count: int) -> str:
 def health_of(problems: Iterable[Problem], summary: str, details: dict[str, Any]) -> Health:
     """Return the health of a peer with these problems.
 
-    Its message is the worst one. A healthy peer's is `summary`, unless it lags.
+    Its message is the worst one. A healthy peer's is `summary`, unless it lacks what no member has, or lags.
     """
     found = sorted(problems, key=urgency)
     status = verdict(found)
     if status == HEALTHY:
-        message = next((warning.message for warning in found if warning.code == "lagging"), summary)
+        warnings = (warning.message for warning in found if warning.code in ("artifacts_lost", "lagging"))
+        message = next(warnings, summary)
     else:
         message = found[0].message
     return Health(
@@ -212,7 +213,7 @@ class Watch:
     def facts(self) -> Facts:
         """Return the current facts, without scanning the catalog."""
         engine, query, tally = self._engine, self._engine.core.query, self.tally
-        members = query.recent_members(trio.current_time())
+        members = query.shown_members(trio.current_time())
         tally.flows(query.flowing_downloads())
         stalled = next(iter(tally.stalled.items()), None)
         if not (missing := query.missing_version_count()):

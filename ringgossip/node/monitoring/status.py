@@ -3,6 +3,7 @@
 import math
 import os
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -14,7 +15,6 @@ import trio
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.passes import Survey
-from ringgossip._base.text import count_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -36,6 +36,7 @@ from ringgossip.node.monitoring.file_names import FileNames
 from ringgossip.node.monitoring.gauges import gauges_of
 from ringgossip.node.monitoring.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.monitoring.lag import NodeLag
+from ringgossip.node.monitoring.lost_artifacts import lost_artifacts
 from ringgossip.node.monitoring.membership_problems import membership_problems
 from ringgossip.node.monitoring.named_kinds import NamedKinds
 from ringgossip.node.monitoring.single_relay import relay_problems
@@ -146,6 +147,7 @@ class Monitor:
         health = self.health_check()
         problems = [Problem.read(one) for one in health.problems]
         members = self.recent_members()
+        states = Counter(member.state for member in core.query.shown_members(trio.current_time()))
         outcomes = self._outcomes
         held = core.query.inventory_count()
         add_up = partial(engine.store.stored, core.query.is_backup_copy)
@@ -196,9 +198,7 @@ class Monitor:
                 "unpublished": self.unsent.unpublished(),
                 "missing_seconds": outcomes.missing_seconds(self.missing, now),
             },
-            "members": {
-                state.value: sum(member.state is state for member in members) for state in MemberState
-            },
+            "members": {state.value: states[state] for state in MemberState},
             "kinds": kinds_to_json(members, engine.named_kinds, any(core.query.records("files"))),
             "links": [link_to_json(link) for link in engine.links.all()],
             "breakers": [dict(breaker) for breaker in self.breakers()],
@@ -291,12 +291,7 @@ class Monitor:
         if spent := self.budget_spent():
             text = f"{spent}: only critical artifacts are uploaded"
             found.append(problem("budget_spent", text, "wait, or raise `budget:` and send SIGHUP"))
-        if lost := core.query.lost_count():
-            bucket = core.query.bucket_view(now)
-            may_be_in_bucket = bucket.artifacts and not bucket.readers
-            state = "on no living node, and no member can read the bucket" if may_be_in_bucket else "lost"
-            text = f"{count_text(lost, 'artifact is', 'artifacts are')} {state}"
-            found.append(problem("artifacts_lost", text, "`ringgossip artifacts` names them"))
+        found += lost_artifacts(core.query, now)
         return list(map(self.gone.with_advice, found))
 
     def report(self) -> None:

@@ -28,9 +28,12 @@ class MembershipVerbs:
         breakers: dict[str, dict[str, str]] = {}
         for breaker in self._monitor.breakers():
             breakers.setdefault(breaker.peer, {})[breaker.route] = breaker.state
+        query = self._engine.core.query
+        # A script that waits for its members must not count those that have yet to answer.
+        down = (member for member in query.unseen_members(trio.current_time()) if not member.is_live)
         members = [
             Member(each.peer, each.name, each.state.value, each.boot, each.incarnation, each.facts)
-            for each in self._engine.core.query.members()
+            for each in (*query.members(), *down)
         ]
         long_gone = self._engine.core.query.long_gone_members(trio.current_time())
         for member in members:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.identity import Address, PeerId
+from ringgossip.identity.member import Member, MemberMetadata, MemberState
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Dial, Out
 from ringgossip.protocol.links.connections import distance
@@ -44,6 +45,7 @@ class _Entry:
     retry_at: float = -NEVER
     untried: list[Address] = field(default_factory=list)  # the rest of this try; the first is being dialled
     failed: bool = False  # a whole try has failed
+    has_left: bool = False  # It said goodbye when we last heard of it.
 
 
 def _worth_remembering(advertised: tuple[Address, ...], before: _Entry | None) -> tuple[Address, ...]:
@@ -77,8 +79,8 @@ class RememberedMembers:
         self._entries: dict[PeerId, _Entry] = {}
         for row, day in self._stored.items():
             if parsed := row.parse():  # The next step deletes a damaged row.
-                peer, addresses, ephemeral = parsed
-                self._entries[peer] = _Entry(addresses, ephemeral, day)
+                peer, addresses, ephemeral, has_left = parsed
+                self._entries[peer] = _Entry(addresses, ephemeral, day, has_left=has_left)
         self._started_at = now
         self._due = now + HEAD_START if self._stored else NEVER
         self._stepped_at = -NEVER
@@ -106,6 +108,28 @@ class RememberedMembers:
     def is_empty(self) -> bool:
         """Return whether no other member is remembered."""
         return not self._entries
+
+    def unseen(self, name_of: Callable[[PeerId], str], now: float) -> list[Member]:
+        """Return the members of earlier runs that we have not heard of since the start, for `status`.
+
+        Without them, a restarted peer whose members are all down would look like a complete cluster. Each is
+        a suspect until it has had time to answer. Rented machines come and go, so in company we leave it to
+        the other members to say which of those still count.
+        """
+        membership = self._membership
+        is_alone = len(membership.alive()) <= 1
+        is_overdue = now >= self._started_at + HEAD_START_IN_COMPANY
+        members = []
+        for peer, entry in self._entries.items():
+            name = name_of(peer)
+            if not name or membership.member(peer) is not None or (entry.ephemeral and not is_alone):
+                continue
+            state = MemberState.DEAD if is_overdue else MemberState.SUSPECT
+            if entry.has_left:
+                state = MemberState.LEFT
+            facts = MemberMetadata(entry.addresses, abilities=frozenset([JOINED] * entry.ephemeral))
+            members.append(Member(peer, name, state, boot=0, incarnation=0, facts=facts))
+        return members
 
     def all_failed(self) -> bool:
         """Return whether every remembered member was dialled in vain."""
@@ -144,6 +168,9 @@ class RememberedMembers:
             addresses = _worth_remembering(facts.addresses, self._entries.get(peer))
             # SWIM retries a member that is lost during this run, so this list need not.
             self._entries[peer] = _Entry(addresses, ephemeral, today, _TRIES_IN_COMPANY)
+        for peer, entry in self._entries.items():
+            if (member := membership.member(peer)) is not None:
+                entry.has_left = member.state is MemberState.LEFT
 
         def is_gone(entry: _Entry) -> bool:
             # Only a node with company can tell: one that was switched off for a month needs its old list.
@@ -161,7 +188,7 @@ class RememberedMembers:
         self._entries = {peer: self._entries[peer] for peer in sorted(kept, key=rank)[:MAX_MEMBERS]}
         before = self._stored
         after = self._stored = {
-            flag_rows.MemberRow.of(peer, entry.addresses, entry.ephemeral): entry.day
+            flag_rows.MemberRow.of(peer, entry.addresses, entry.ephemeral, entry.has_left): entry.day
             for peer, entry in self._entries.items()
         }
         # Add before deleting, so that a crash in between loses no member.

@@ -14,10 +14,12 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import Member
 from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.catch_up import Contacts
 from ringgossip.protocol.catalog.pointer_rules import PointerRules
 from ringgossip.protocol.catalog.version_choice import Slot
+from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.lateness import MissingVersions
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, SYMLINKS, max_streams
@@ -189,6 +191,8 @@ class Queries(MemberQueries):
         self.is_original_confirmed = m.drain.is_original_confirmed
 
         # Artifacts with too few copies.
+        self.name = m.name
+        self.without_holder = m.lost_versions.without_holder
         self.lost_count = m.lost_versions.lost_count
         self.shortage_ages = m.repair.shortage_ages
         self.longest_shortage = m.repair.longest_shortage
@@ -304,6 +308,18 @@ class Queries(MemberQueries):
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
         return self._m.membership.seeds_failed() and self._m.remembered.all_failed()
+
+    def is_gone_for_good(self, name: str, now: float) -> bool:
+        """Return whether a node is down, and was drained, is ephemeral, or has been away for too long."""
+        m = self._m
+        peer = self.peer_named(name)
+        if peer is not None and m.is_alive(peer):
+            return False
+        if peer is not None and not m.absent_holders.may_return(peer):
+            return True
+        gone_since = NEVER if peer is None else m.membership.gone_since(peer)
+        absent_since = m.started_at if gone_since == NEVER else gone_since
+        return now > absent_since + m.rules.settings.repair_after_seconds
 
     def long_gone_members(self, now: float) -> set[str]:
         """Return the members that died or left over an hour ago. Refused ones wait for their upgrade."""
@@ -470,7 +486,23 @@ class Queries(MemberQueries):
 
     def overview(self, now: float) -> Overview:
         """Return the state of the cluster, from the latest status reports."""
-        return overview(self.recent_members(now), self._m.reports, now)
+        return overview(
+            self.shown_members(now), self._m.reports, now, self._m.lost_versions.authors_in_doubt()
+        )
+
+    def shown_members(self, now: float) -> list[Member]:
+        """Return `recent_members` and `unseen_members`, for people."""
+        return [*self.recent_members(now), *self.unseen_members(now)]
+
+    def unseen_members(self, now: float) -> list[Member]:
+        """Return the members from before our start of which we have heard nothing since."""
+
+        def name_of(peer: PeerId) -> str:
+            certificate = self.certificate(peer)
+            is_member = certificate is not None and self._m.catalog.revocation(certificate) is None
+            return certificate.name if certificate is not None and is_member else ""
+
+        return self._m.remembered.unseen(name_of, now)
 
     def problems(self, now: float) -> list[Problem]:
         """Return the problems that the state machines know of."""

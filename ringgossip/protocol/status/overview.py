@@ -3,7 +3,7 @@
 `verdict` gives the one-sentence summary that both the status page and `ringgossip top` show.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import starmap
 
@@ -105,25 +105,30 @@ class Overview:
     nodes: tuple[NodeView, ...] = field(repr=False)
 
 
-def overview(members: Iterable[Member], reports: Reports, now: float) -> Overview:
-    """Return the cluster overview as this node knows it."""
+def overview(
+    members: Iterable[Member], reports: Reports, now: float, in_doubt: Collection[str] = ()
+) -> Overview:
+    """Return the cluster overview as this node knows it.
+
+    `in_doubt` names the nodes that published a file whose newest version may be on no living node.
+    """
     known = reports.known(now)
     nodes = tuple(
         sorted(
-            (_node(member, known.get(member.peer), reports) for member in members),
+            (_node(member, known.get(member.peer), reports, member.name in in_doubt) for member in members),
             key=lambda node: node.name,
         )
     )  # fmt: skip
-    return Overview(verdict(nodes), mood(nodes), nodes)
+    return Overview(verdict(nodes, lacks_holders=bool(in_doubt)), mood(nodes), nodes)
 
 
-def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
+def _node(member: Member, report: Report | None, reports: Reports, has_lost: bool) -> NodeView:
     if report is None or not member.is_live:
         silence = "" if reports.was_asked(member.peer) else "far"
         # Losing an ephemeral node is expected.
         is_lost = member.state is MemberState.DEAD and not member.facts.ephemeral
-        found = (node_lost(reports.has_listed(member.name)),) if is_lost else ()
-        if is_lost and JOINED in member.facts.abilities and not reports.has_lost(member.name):
+        found = (node_lost(reports.has_listed(member.name), has_lost),) if is_lost else ()
+        if is_lost and JOINED in member.facts.abilities and not has_lost:
             found = (Problem("node_lost", NOTE, "vanished", "no artifact was lost with it"),)
         return NodeView(member.name, member.state, member.facts, silence=silence, problems=found)
     arriving = tuple(
@@ -147,10 +152,12 @@ def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
     )
 
 
-def node_lost(has_listed: bool) -> Problem:
+def node_lost(has_listed: bool, has_lost: bool = False) -> Problem:
     """Return the problem of a dead member. `has_listed`: it has artifacts, which retiring it would unlist."""
     remedy = "start it again, or `ringgossip retire` it if it will never return"
-    if has_listed:
+    if has_lost:
+        remedy = "start it again: it may have the only copy of its newest files"
+    elif has_listed:
         remedy = "start it again if you can. What it published stays available from its other holders"
     return problem("node_lost", "lost", remedy)
 
@@ -192,14 +199,17 @@ def _unreported(nodes: Sequence[NodeView]) -> list[str]:
     return parts
 
 
-def verdict(nodes: Sequence[NodeView]) -> str:
+def verdict(nodes: Sequence[NodeView], lacks_holders: bool = False) -> str:
     """Summarize in one sentence the worst error, which nodes are up, what they lack, and until when."""
     here = [node for node in nodes if node.here]
     lacking = sorted((node for node in here if node.lacked), key=lambda node: -node.bytes_lacked)
     whole = sum(node.reported and not node.lacked for node in here)
     unpublished = _unpublished(here)
-    count = count_text(len(here), "node", "nodes") if unpublished else _count(len(here), whole)
-    parts = [count, *unpublished, *_lacking(lacking), *_unreported(here)]
+    unheld = _unheld(nodes)
+    count = _count(len(here), whole)
+    if here and (unpublished or unheld or lacks_holders):
+        count = count_text(len(here), "node", "nodes")
+    parts = [count, *unheld, *unpublished, *_lacking(lacking), *_unreported(here)]
     lost = [node.name for node in nodes if node.state is MemberState.DEAD]
     errors = {problem: names for problem, names in problems_of(nodes).items() if problem.degrades}
     worst = next(iter(errors), None)
@@ -221,6 +231,14 @@ def _count(here: int, whole: int) -> str:
     if whole == here:
         return f"{here} nodes, all hold everything"
     return f"{here} nodes, {whole or 'none'} {'holds' if whole == 1 else 'hold'} everything"
+
+
+def _unheld(nodes: Sequence[NodeView]) -> list[str]:
+    """Name a file whose newest version is on no living node, and the node to start."""
+    for found in problems_of(nodes):
+        if found.code == "artifacts_lost":
+            return [f"{found.text}: {found.remedy.partition(';')[0]}"]
+    return []
 
 
 def _unpublished(nodes: Sequence[NodeView]) -> list[str]:

@@ -39,7 +39,6 @@ class Reports:
         self._context = context
         self._me = context.me
         self._catalog = context.catalog
-        self._fallbacks = context.placement.fallbacks
         self._membership = context.membership
         self._dialing = context.dialing
         self._transfer = context.transfer
@@ -117,11 +116,6 @@ class Reports:
         """Return whether any artifact of this node is listed."""
         catalog = self._catalog
         return not all(map(catalog.unlisted, catalog.authored(origin).values()))
-
-    def has_lost(self, origin: str) -> bool:
-        """Return whether this node published a listed artifact that no living member holds."""
-        records = self._catalog.authored(origin).values()
-        return any(self._fallbacks.get(record.key, record) is None for record in records)
 
     def known(self, now: float) -> dict[PeerId, Report]:
         """Return the recent reports of all members, including our own."""

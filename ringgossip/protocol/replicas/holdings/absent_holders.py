@@ -11,7 +11,7 @@ replace it for `repair_after_seconds`, provided that running nodes have enough c
 
 The left column includes the author's disk, and slightly outdated copies of a growing file (`_AllowedLag`).
 An absent author is not awaited, because repair never replaces it. Nor is a holder that is unlikely to come
-back (`_may_return`).
+back (`may_return`).
 
 A node that starts during an absence has never heard which artifacts the absent member holds, and would copy
 them. So each other holder sends the new node an `AbsentHolder` message, which lists the artifacts that the
@@ -138,7 +138,7 @@ class AbsentHolders:
         absent_by_disk: dict[Hashable, PeerId] = {}
         for peer, absence in self._absences.items():
             is_holder = peer in holders or short_key in absence.reported_keys
-            if is_holder and peer != record.signer and self._may_return(peer):
+            if is_holder and peer != record.signer and self.may_return(peer):
                 absent_by_disk[self._disk_of(peer)] = peer
         if not absent_by_disk:
             return []
@@ -160,7 +160,7 @@ class AbsentHolders:
         candidate = self._rules.candidate(peer)
         return peer if candidate is None else candidate.failure_domain
 
-    def _may_return(self, peer: PeerId) -> bool:
+    def may_return(self, peer: PeerId) -> bool:
         """Return whether a member is absent, and nothing shows that it has left permanently.
 
         We do not expect it back if it is ephemeral, if it was drained, or if its certificate was revoked.
@@ -250,7 +250,7 @@ class AbsentHolders:
 
         A peer that started a moment ago may not know yet what that member holds.
         """
-        if not self._rules.settings.repair_after_seconds or not self._may_return(peer):
+        if not self._rules.settings.repair_after_seconds or not self.may_return(peer):
             return []
         absence = self._absences.setdefault(peer, _Absence(now))
         absence.since = now  # Another holder's report may have created it earlier.
@@ -263,7 +263,7 @@ class AbsentHolders:
     def on_credentials_ended(self, now: float) -> None:
         """Have new holders chosen in place of the absent ones whose certificates were revoked."""
         for peer in self._absences:
-            if not self._may_return(peer):
+            if not self.may_return(peer):
                 self._rules.rescan(now, peer)
 
     def on_record_admitted(self, record: Record, before: Record | None, now: float) -> None:
@@ -274,7 +274,7 @@ class AbsentHolders:
     def on_peer_greeted(self, peer: PeerId, now: float) -> Out:
         """Report the absences to a newly linked peer."""
         self._first_link_at = min(self._first_link_at, now)
-        expected_back = (absent for absent in self._absences if self._may_return(absent))
+        expected_back = (absent for absent in self._absences if self.may_return(absent))
         return self._report_absences(expected_back, [peer], now)
 
     def _report_absences(self, absent: Iterable[PeerId], linked: Iterable[PeerId], now: float) -> Out:

@@ -125,6 +125,21 @@ class LostVersions:
         """Return how many listed artifacts no living member holds."""
         return sum(1 for key in self._fallbacks if self._placement.is_lost(key))
 
+    def without_holder(self) -> list[ArtifactKey]:
+        """Return the listed artifacts whose newest version no living member holds."""
+        return [key for key, older in self._fallbacks.items() if older or self._placement.is_lost(key)]
+
+    def authors_in_doubt(self) -> set[str]:
+        """Return the authors of `without_holder`, and those whose files we are still checking."""
+        alive = self._membership.alive()
+        departed = (self._membership.member(peer) for peer in self._changed_members if peer not in alive)
+        suspects = filter(None, map(self._catalog.get, self._suspects))
+        return {
+            *(key.origin for key in self.without_holder()),
+            *(record.origin for record in suspects if not self._is_available(record)),
+            *(member.name for member in departed if member and self._catalog.authored(member.name)),
+        }
+
     def recent_members(self, now: float) -> list[Member]:
         """Return all members, except ephemeral ones that departed over an hour ago or before we started."""
         return [member for member in self._membership.members() if self._is_recent(member, now)]

@@ -1,0 +1,34 @@
+"""Report the artifacts whose newest version no living node holds, with the node to start."""
+
+from ringgossip._base.text import names_text
+from ringgossip.content.record import ArtifactKey
+from ringgossip.kinds import KINDS
+from ringgossip.problems import NOTE, Problem, problem
+from ringgossip.protocol.peer.queries import Queries
+
+
+def lost_artifacts(query: Queries, now: float) -> list[Problem]:
+    """Return one problem for all of them. It names models first, and what has no version left at all."""
+    keys = query.without_holder()
+    if not keys:
+        return []
+
+    def has_older_version(key: ArtifactKey) -> bool:
+        return query.fallbacks().get(key) is not None
+
+    first = min(keys, key=lambda key: (KINDS[key.kind].rank, has_older_version(key), key))
+    more = f" (and {len(keys) - 1:,} more)" if keys[1:] else ""
+    bucket = query.bucket_view(now)
+    state = "is on no living node"
+    if bucket.artifacts and not bucket.readers:
+        state += ", and no member can read the bucket"
+    if has_older_version(first):
+        text = f"the newest version of {first.text}{more} {state}, so readers have an older one"
+    else:
+        text = f"{first.text}{more} {state}"
+    authors = dict.fromkeys(key.origin for key in (first, *keys))
+    remedy = f"start {names_text(list(authors), 3)}; `ringgossip artifacts` shows who holds what"
+    found = problem("artifacts_lost", text, remedy)
+    # A machine that is preempted nearly always takes the last seconds of its growing files with it.
+    is_expected = all(KINDS[key.kind].live and has_older_version(key) for key in keys)
+    return [found._replace(severity=NOTE) if is_expected else found]
