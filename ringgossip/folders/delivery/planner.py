@@ -85,6 +85,7 @@ class Planner:
         self._wake = wake
         self._scored = ScoredFolders(query, listing_of, self.entry)
         self.rules: Sequence[DeliverRule] = ()
+        self.shared_kinds: Container[str] = ()  # those that this node publishes from this very folder
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
         self.entries = Entries()
         self.dirty = DirtySlots()
@@ -127,13 +128,24 @@ class Planner:
     def slot_of(self, key: ArtifactKey) -> Slot | None:
         """Return the slot in which an artifact is delivered here; None if no rule matches."""
         rule = self.rule_for(key)
-        return None if rule is None else Slot.of(key, rule.by_node)
+        return None if rule is None else self.slot_under(rule, key)
+
+    def slot_under(self, rule: DeliverRule, key: ArtifactKey) -> Slot:
+        """Return the slot that a rule gives to an artifact.
+
+        A trainer with `--by-node`, for its rollouts, is restored, and delivers to the folder that it mirrors.
+        Its own model must return to where its program wrote it, not to a subfolder.
+        """
+        slot = Slot.of(key, rule.by_node)
+        if slot.origin == self.query.name and key.kind in self.shared_kinds:
+            return slot._replace(is_at_top=not KINDS[key.kind].has_games)
+        return slot
 
     def expected_slot(self, key: ArtifactKey) -> Slot | None:
         """Like `slot_of`, but also for a folder that a rule may match once its list of files has arrived."""
         undecided = (rule for rule in self.rules if self._scored.is_undecided(rule, key))
         rule = self.rule_for(key) or next(undecided, None)
-        return None if rule is None else Slot.of(key, rule.by_node)
+        return None if rule is None else self.slot_under(rule, key)
 
     def entry(self, slot: Slot) -> DeliveredPath | None:
         """Return the entry of a slot's path; None if it has none, or holds a sidecar or another artifact."""
@@ -231,7 +243,7 @@ class Planner:
         self._renames.note_if_excluded(key)
         for rule in self.rules:
             if rule.may_match_inside(key.kind, key.name):
-                self._saves.schedule_dependants(Slot.of(key, rule.by_node))
+                self._saves.schedule_dependants(self.slot_under(rule, key))
                 self._pointers.schedule_all_waiting()
 
     def schedule(self, slot: Slot) -> None:

@@ -126,6 +126,7 @@ class Destination:
             self._wake_up,
             engine.store.held_listing,
         )
+        self.planner.shared_kinds = {share.kind for share in engine.config.share if share.folder == folder}
         self._engine = engine
         self._thread = engine.pools.for_folder()[0]
         engine.pools.watch(self._thread, folder, "a delivery into")

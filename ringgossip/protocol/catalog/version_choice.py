@@ -53,6 +53,7 @@ class Slot(NamedTuple):
     kind: str
     origin: str  # empty: all authors
     name: str  # A folder's trailing slash may be missing.
+    is_at_top: bool = False  # Its path lacks the author's subfolder: see `Planner.slot_under`.
 
     @classmethod
     def of(cls, key: ArtifactKey, by_node: bool | None = None) -> "Slot":
@@ -61,9 +62,14 @@ class Slot(NamedTuple):
         return cls(key.kind, key.origin if by_node else "", key.name.removesuffix("/"))
 
     @property
+    def key(self) -> ArtifactKey:
+        """The artifact, if the slot is that of one author."""
+        return ArtifactKey(self.kind, self.origin, self.name)
+
+    @property
     def path(self) -> str:
         """Its path below the delivery folder."""
-        return f"{self.origin}/{self.name}" if self.origin else self.name
+        return f"{self.origin}/{self.name}" if self.origin and not self.is_at_top else self.name
 
 
 class WhenMissing(Enum):
@@ -225,7 +231,7 @@ class Choice:
 
     def versions_by_author(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
-        if is_extract(ArtifactKey(*slot)):
+        if is_extract(slot.key):
             return []  # The user has deleted these games.
         # This node's own databases are on this machine already; a second path would count their games twice.
         skipped = self._name if KINDS[slot.kind].has_games else ""

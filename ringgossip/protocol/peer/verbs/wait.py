@@ -8,7 +8,7 @@ from typing import Final
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.order import is_older, latest
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.errors import TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
@@ -92,8 +92,8 @@ def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task
 def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
     """Return a version that can be read here, with the newer one that is missing, if any.
 
-    Each round reads the state anew, because it may change during any pause. If the target does not arrive,
-    an older version that is here is the answer. Without one, raise `TimedOut`.
+    Each round reads the state anew, because it may change during any pause. Raise `TimedOut` if the target
+    does not arrive. An older version is the answer only if this node's settings keep the target out.
 
     Suppose that version 7 is the newest at the call, and 8 appears while we download. Then `winner` and
     `wanted`, which we request, move on to 8. `target` stays 7, and the wait ends once `local` has reached it.
@@ -121,7 +121,7 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
                 yield Pause(mark_effects, m.tasks.now)
                 continue
             # Hash our copy only if it could be the answer.
-            could_answer = _reaches_target(local, target) or m.tasks.now >= deadline or _is_refused(m, wanted)
+            could_answer = _reaches_target(local, target) or _is_refused(m, wanted)
             is_usable = False
             if could_answer:
                 is_usable = yield from is_intact(m, ticket, local, deadline)
@@ -137,7 +137,7 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
         # Request what is missing, and wait for a change.
         now = m.tasks.now
         if wanted is None or wanted.sequence <= newer_than:
-            out = m.flags.expect(ArtifactKey(*slot), newer_than + 1)  # We know of no such version yet.
+            out = m.flags.expect(slot.key, newer_than + 1)  # We know of no such version yet.
         else:
             out = request_download(m, wanted)
         is_waiting_pointless = local is not None and _is_refused(m, wanted)
@@ -151,7 +151,7 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
         # Give up on the target.
         if out:
             yield Pause(out, now)  # The request outlasts this call.
-        if local is not None and wanted is not None:
+        if local is not None and wanted is not None and is_waiting_pointless:
             return Arrived(local, wanted, m.explainer.why_not_here(wanted, now))
         why = _why_timed_out(m, slot, wanted, newer_than)
         raise TimedOut(f"{slot.kind} {slot.name} is not here after {request.timeout:g} s: {why}")
@@ -204,11 +204,14 @@ def _version_to_request(listed: list[Record], winner: Record | None) -> Record |
 
 
 def _is_refused(m: Machines, record: Record | None) -> bool:
-    """Return whether this node's rules keep a version out, so that waiting is pointless."""
+    """Return whether this node's settings keep a version out, so that waiting is pointless.
+
+    A full disk is no such choice: the caller would go on with an outdated model.
+    """
     if record is None:
         return False
     verdict = m.wants.verdict_for(m.me, record, asked=True)
-    return isinstance(verdict, Refusal) and verdict.code != "storage_group"
+    return isinstance(verdict, Refusal) and verdict.code not in ("storage_group", "disk")
 
 
 def _why_timed_out(m: Machines, slot: Slot, wanted: Record | None, newer_than: int) -> str:
