@@ -6,7 +6,7 @@ import os
 import shutil
 import stat
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from itertools import count
@@ -56,6 +56,8 @@ SNAPSHOTS: Final = "snapshots"
 _FOLDERS = ("replicas", "partial", "published", SNAPSHOTS, "damaged")
 _PATHS = 256
 _OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+# The sticky bit means nothing in a private folder. It shows that the peer has closed it, and not the user.
+_CLOSED_BY_US: Final = stat.S_ISVTX | 0o700
 
 
 class Layout:
@@ -93,6 +95,7 @@ class Layout:
         self.damaged = self.data / "damaged"
         self.rescued = self.data / "rescued"
         self._entered: Counter[tuple[str, ...]] = Counter()  # the folders that `replica_folder` has open
+        self._private_kinds: Container[str] = ()
         self._removing = Lock()
         self._creating = Lock()
         self._unsynced: dict[str, None] = {}  # the folders that have got a subfolder since their last sync
@@ -176,6 +179,17 @@ class Layout:
         name = f"{record.name.removesuffix('/').rpartition('/')[2][:40]}.{record.hash[:8].hex()}"
         return self.replica_path(record.kind, record.origin, name, kept=record.sequence)
 
+    def keep_private(self, kinds: Container[str]) -> None:
+        """Close `replicas/KIND` of these kinds to other accounts, and reopen what an earlier call closed."""
+        with self._creating, contextlib.suppress(OSError):  # Some volumes have no modes.
+            self._private_kinds = kinds
+            replicas = self.data / "replicas"
+            for folder in replicas.iterdir():
+                if folder.name in kinds:
+                    folder.chmod(_CLOSED_BY_US)
+                elif stat.S_IMODE(folder.stat().st_mode) == _CLOSED_BY_US:
+                    folder.chmod(stat.S_IMODE(replicas.stat().st_mode))
+
     def remove_empty(self, folder: Path) -> None:
         """Delete a folder below `replicas/<kind>` and then its parents, as far as they are empty."""
         self._remove_empty(tuple(self.shown(folder).split("/")))
@@ -203,7 +217,8 @@ class Layout:
                 return os.open(folder, _OPEN_FOLDER, dir_fd=fd)
             with self._creating, contextlib.suppress(FileExistsError):
                 _unlink_ended_folder(fd, folder)
-                os.mkdir(folder, dir_fd=fd)
+                is_private = above == ["replicas"] and folder in self._private_kinds
+                os.mkdir(folder, _CLOSED_BY_US if is_private else 0o777, dir_fd=fd)
                 self._unsynced["/".join(above)] = None
         try:
             return os.open(folder, _OPEN_FOLDER, dir_fd=fd)

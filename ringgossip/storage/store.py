@@ -199,6 +199,7 @@ class Store:
         self.unfinished = self._spares.unfinished
         self.discard_unfinished = self._spares.discard
         self.sweep_next = self._scrubber.sweep
+        self.keep_private = layout.keep_private
         self.awaiting_repair = self._holdings.damage.damaged_records
         self.changed_file = self._holdings.damage.changed_file
         self.changed_predecessors = self._holdings.damage.changed_predecessors

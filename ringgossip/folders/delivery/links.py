@@ -1,5 +1,7 @@
 """When a version may be delivered as a symlink to its replica, instead of a copy."""
 
+from collections.abc import Collection
+
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.pointers import IS_SYMLINK
@@ -15,6 +17,15 @@ def may_link(rule: DeliverRule, mirrored: bool = False) -> bool:
     that is also `mirrored`: its program deletes old checkpoints, and `rmtree` refuses a link.
     """
     return rule.links and not (rule.once or mirrored)
+
+
+def kinds_of_copies(rules: Collection[DeliverRule]) -> set[str]:
+    """Return the kinds that these rules deliver only as copies.
+
+    A user protects `checkpoints/` with mode 700. Other accounts then must not find the models among the
+    replicas. They need replicas only to follow symlinks.
+    """
+    return {rule.kind for rule in rules} - {rule.kind for rule in rules if may_link(rule)}
 
 
 def link_would_run_ahead(record: Record) -> bool:

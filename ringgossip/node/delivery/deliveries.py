@@ -32,6 +32,7 @@ from ringgossip.events import (
     NodeRetired,
     VersionLost,
 )
+from ringgossip.folders.delivery.links import kinds_of_copies
 from ringgossip.folders.mirror.resuming import partial_steps
 from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.node.delivery.commands import Commands
@@ -136,6 +137,10 @@ class Deliveries:
                 self._destinations = {**self._destinations, rule.folder: destination}
         for folder, destination in self._destinations.items():
             destination.planner.rules = [one for one in self._engine.config.deliver if one.folder == folder]
+        config = self._engine.config
+        # The members of a storage group read our replicas in place, perhaps under other accounts.
+        private = () if config.storage_group is not None else kinds_of_copies(config.deliver)
+        self._engine.store.keep_private(private)
         for found in self._not_permitted():
             log.warning("%s", found.message)
         self._is_all_stale = True
