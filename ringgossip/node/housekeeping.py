@@ -36,6 +36,7 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
 from ringgossip.node.polling import next_tick
+from ringgossip.node.stand_ins import has_stand_in
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Emit
 from ringgossip.storage.holdings.table import is_database
@@ -188,15 +189,20 @@ def _unlisted_reasons_of_damaged(engine: Engine) -> dict[Record, Unlisted]:
     return reasons | {record: query.version_state(record) for record in store.changed_predecessors()}
 
 
-def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str]:
+def changed_last_copies(
+    engine: Engine, *, is_leaving: bool = False, with_published: bool = False
+) -> list[str]:
     """Return the paths of the received databases that were changed, and that no other node can repair.
 
     A node that `is_leaving` does not count a holder that may just have died, or is leaving too.
+    `with_published` includes those that this node has published under its own name.
     """
     query = engine.core.query
     is_elsewhere = query.has_copy_that_outlasts_us if is_leaving else query.is_held_elsewhere
     changed = (*engine.store.awaiting_repair(), *engine.store.changed_predecessors())
     last_copies = (record for record in changed if is_database(record) and not is_elsewhere(record))
+    if not with_published:
+        last_copies = (record for record in last_copies if not has_stand_in(engine, record))
     paths = filter(None, map(engine.store.changed_file, last_copies))
     replaced = engine.store.changed_replicas.last_copies()
     return sorted(str(path) for path in (*paths, *replaced) if is_file(path))

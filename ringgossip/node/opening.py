@@ -44,6 +44,7 @@ from ringgossip.node.own_address import own_addresses
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.stand_ins import StandIns
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
@@ -210,6 +211,7 @@ async def _opened(
                     ("delivering", deliveries.run),
                     ("collecting games", collector.run),
                     ("extracting deleted rows", Extractor(engine, publisher).run),
+                    ("publishing changed last copies", StandIns(engine, publisher).run),
                     ("freeing snapshots", peer.monitor.overlays.run),
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
                     ("comparing the games of gone nodes", peer.monitor.continued_games.run),

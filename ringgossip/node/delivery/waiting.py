@@ -48,7 +48,7 @@ def _obstacle(folder: Destination, slot: Slot) -> str | None:
 def _leads_to_changed_last_copy(engine: Engine, link: Path) -> bool:
     """Return whether a link leads to a database for whose repair it would be useless to wait."""
     try:
-        return any(map(link.samefile, changed_last_copies(engine)))
+        return any(map(link.samefile, changed_last_copies(engine, with_published=True)))
     except OSError:
         return False
 
