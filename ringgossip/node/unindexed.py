@@ -4,12 +4,15 @@ A lost or restored index, or `join --move`, leaves them without their signed rec
 `--deliver rollouts=DIR` leaves the files of that name outside the catalog.
 """
 
+import os
 import re
+from pathlib import Path
 from typing import Final
 
 from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.selection import selection_of
 from ringgossip.storage.upkeep.adoption import is_decodable
 
 _JOURNALS: Final = ("-wal", "-shm", "-journal")
@@ -17,8 +20,23 @@ _SEQUENCE: Final = re.compile(r"@[0-9]+\Z")
 
 
 def held_without_name(engine: Engine) -> list[Record]:
-    """Return the stored versions of the kinds that this run lacks. It cannot know who else holds them."""
-    return [record for record in engine.store.restored.holdings if record.kind not in engine.core.query.kinds]
+    """Return the stored versions of the kinds that this run lacks. It cannot know who else holds them.
+
+    A user who corrects `--share datset=./data` shares the same files as `dataset`, so those do not count.
+    """
+    unnamed = (
+        record for record in engine.store.restored.holdings if record.kind not in engine.core.query.kinds
+    )
+    return [record for record in unnamed if not _is_still_shared(engine, record)]
+
+
+def _is_still_shared(engine: Engine, record: Record) -> bool:
+    """Return whether we published a version from a path that an entry shares now."""
+    source = engine.store.source_of(record.kind, record.name) if record.origin == engine.core.name else None
+    if source is None:
+        return False
+    above = (share for share in engine.config.share if Path(source).is_relative_to(share.folder))
+    return any(selection_of(share).selects(os.path.relpath(source, share.folder)) for share in above)
 
 
 def unindexed_last_copies(engine: Engine) -> list[str]:
