@@ -446,8 +446,8 @@ class DrainResult(Result):
     """The result of a drain. `below` lists under-replicated artifacts, those most at risk first.
 
     `unpublished` lists the paths in shared folders whose changes were refused, or not published in time.
-    `not_covered` names what a drain never copies: the folders of collected games and of the authority, and
-    unlisted versions that only this node holds.
+    `not_covered` names what a drain never copies: the folders of collected games and of the authority,
+    secrets and other files that are left out by their names, and unlisted versions that only this node holds.
     """
 
     complete: bool

@@ -417,9 +417,7 @@ def text_of(result: dict[str, Any], bucket_problem: str | None = None) -> str:
 
 def _not_covered_text(result: dict[str, Any]) -> str:
     names = [printable(name) for name in result.get("not_covered", ())]
-    head = (
-        "\nA drain does not cover these folders and unlisted versions. Copy what you need of them yourself:"
-    )
+    head = "\nA drain does not cover these files, folders and unlisted versions. Copy what you need yourself:"
     more = [f"and {len(names) - 50} more"] if names[50:] else []
     return "\n  ".join([head, *names[:50], *more]) if names else ""
 

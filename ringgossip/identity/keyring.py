@@ -71,6 +71,10 @@ class KeyRing:
         ordered = sorted(self._keys, key=lambda name: name != self._used)
         return "".join(f"{'-' * (name in self._ended)}{self._keys[name].hex()}\n" for name in ordered)
 
+    def has_line(self, line: str) -> bool:
+        """Return whether this is one of the keys, as `text` writes it."""
+        return len(line) == 2 * KEY_BYTES and any(line == key.hex() for key in list(self._keys.values()))
+
     @property
     def used(self) -> bytes:
         """The id of the key that encrypts new packets."""

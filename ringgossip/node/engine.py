@@ -276,6 +276,10 @@ class Engine:
         """Return the kind of this peer that a user's word means. Raises `UsageError`."""
         return normalise_kind(word, all_kinds(self.named_kinds))
 
+    def is_gossip_key(self, line: str) -> bool:
+        """Return whether a line of text is one of our gossip keys. Thread-safe."""
+        return self._credentials.gossip_keys.has_line(line)
+
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
         self.config, changed, waiting = apply_reload(self.config, config, self.named_kinds)

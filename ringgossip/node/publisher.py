@@ -26,7 +26,7 @@ from ringgossip.content.saves import SavedFile
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
-from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
+from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits
 from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, Unfinished
@@ -40,6 +40,7 @@ from ringgossip.node.truncated_models import Expectation, TruncatedSave, check_s
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only
+from ringgossip.storage.files.secret_files import secret_at
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback
 
 _Answer = Published | PublishRefused
@@ -98,6 +99,14 @@ class PathTaken(OperationFailed):
     """A listed name of ours is at, above or below this one. The publication can succeed once that ends."""
 
 
+class IsSecret(ArtifactRefused):
+    """The file is a token or a private key. The rest of its save is sent without it."""
+
+    def __init__(self, source: Path, reason: str) -> None:
+        super().__init__(f"{source} is never sent: {reason}")
+        self.reason = reason
+
+
 class OnlyACopy(Exception):
     """The file is not signed, because another author has published its content."""
 
@@ -129,7 +138,7 @@ class Publisher:
             prepared = {index: one for index, one in found.items() if isinstance(one, Prepared)}
             await self._wait_for_predecessors(batch, read)
             is_save = batch[0].earlier is not None
-            if is_save and len(prepared) < len(batch):
+            if is_save and not all(isinstance(file, Prepared | IsSecret) for file in found.values()):
                 self.discard(read)
                 found |= dict.fromkeys(prepared, Unfinished("another file of its save cannot be published"))
                 return list(found.values())
@@ -137,7 +146,7 @@ class Publisher:
                 if (take_as_copy := batch[index].take_as_copy) and take_as_copy(file):
                     self.discard([prepared.pop(index)])
                     found[index] = OnlyACopy(file.root)
-            stated = self._statements(batch, list(prepared.values()))
+            stated = self._statements([batch[index] for index in prepared], list(prepared.values()))
             at = trio.current_time() if is_save else None
             questions = [
                 (partial(self._sign, file, batch[index], stated.get(file.name, NO_STATEMENT), at), file)
@@ -337,6 +346,10 @@ class Publisher:
             # The next save has overtaken this one. A refusal would let the other files leave without it.
             failure = OperationFailed if what.earlier is None else Unfinished
             raise failure(f"{what.source} changed while it was read")
+        # The check follows the reading, so that it sees at least what was read.
+        if secret := secret_at(readable, prepared.size, self._engine.is_gossip_key):
+            store.discard(prepared)
+            raise IsSecret(what.source, secret)
         if kind == "models" and not (prepared.size or may_be_empty):
             store.discard(prepared)
             reason = "it is empty, which some members refuse: upgrade them to 0.7.0"
@@ -392,6 +405,8 @@ class Publisher:
 
     def _statements(self, batch: Sequence[Publication], files: list[Prepared]) -> Mapping[str, Statement]:
         """Return what the records of a save state. A lone shard index goes on naming its shards."""
+        if not batch:
+            return {}
         first = batch[0]
         is_lone_index = first.inside is not None and len(batch) == 1 and first.name.endswith(INDEXES)
         if first.earlier is None and not is_lone_index:

@@ -16,7 +16,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.files.disk import Handle, Signature, store_error
-from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, list_folder
+from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, list_source
 
 _MAX_VERIFIED = 50_000  # cache size; an evicted file is verified again
 
@@ -55,7 +55,7 @@ class SharedDisk:
 
     def _verify_folder(self, record: Record, path: Path) -> None:
         try:
-            listing, signatures = list_folder(path, record.chunk_size)
+            listing, signatures = list_source(path, record.chunk_size)
             before = combine_signatures(path, listing, signatures)
             if self._verified.get(record.root) == (path, before):
                 return

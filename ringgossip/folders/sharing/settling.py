@@ -119,9 +119,12 @@ class Seen:
         """Whether a program has written or touched it since its last publication.
 
         A new ctime or inode number does not show that: `chown -R` changes the first, and a remount of some
-        file systems the second.
+        file systems the second. Nor is it a save if `cp -p` of a backup brings back the size and the mtime
+        that the file had: it must not replace another trainer's newer model.
         """
-        return self.written_at > self.done_at and not self.preexisting
+        state = self.signature.size, self.signature.mtime
+        is_as_before = self.done is not None and state == (self.done.size, self.done.mtime)
+        return self.written_at > self.done_at and not (self.preexisting or is_as_before)
 
     @property
     def is_overwritten(self) -> bool:
@@ -186,6 +189,7 @@ class Settling:
     def __init__(self, share: ShareFolder, scanner: ScanFindings) -> None:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
+        self.secrets: dict[str, str] = {}  # the same, for tokens and keys, which are meant to stay
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
         self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a truncated one
         self.logs: Collection[str] = ()  # a mirror's log files, which are expected to keep changing
@@ -399,6 +403,7 @@ class Settling:
             self.scanner.forget(name)
             self.pacers.pop(name, None)
             self.refused.pop(name, None)
+            self.secrets.pop(name, None)
 
     def _observe(self, name: str, signature: Signature, now: float) -> Seen:
         """Update the state of a file that a scan has found."""
@@ -408,8 +413,7 @@ class Settling:
         elif seen.signature != signature:
             if seen.done == seen.signature:
                 seen.changed_at = now
-            is_written = name in self.scanner.written  # `cp -p` restores the size and the mtime.
-            if is_written or (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
+            if (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
                 seen.written_at = now
                 seen.is_original &= name in self.scanner.touched
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)

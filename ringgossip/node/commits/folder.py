@@ -39,6 +39,7 @@ from ringgossip.node.sharing.skipped import UNREADABLE_FOLDER, Skipped
 from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.contents import begins_with
 from ringgossip.storage.files.disk import free_bytes, store_error
+from ringgossip.storage.files.secret_files import secret_at
 from ringgossip.storage.published.sources import is_missing
 
 _SCAN_INTERVAL: Final = 1.0
@@ -334,7 +335,20 @@ class CommittedFolder:
                 if not await self._is_delivered(listing.top, name, file)
             ]
             commit.files = {name: commit.files[name] for name in own}
+        secrets = await self._scanners.call(partial(self._secrets_among, listing.top, commit.files))
+        listing.left_out.update(secrets)
+        commit.files = {name: file for name, file in commit.files.items() if name not in secrets}
         return listing, commit
+
+    def _secrets_among(self, top: Path, files: dict[str, FileState]) -> dict[str, str]:
+        """Return name -> reason for the tokens and keys, which would make the whole commit fail. Blocks."""
+        is_key = self._engine.is_gossip_key
+        reasons = {name: secret_at(top / name, file.signature.size, is_key) for name, file in files.items()}
+        return {name: why for name, why in reasons.items() if why}
+
+    def left_out(self) -> list[Path]:
+        """Return what the last scan has left out on purpose, apart from excluded and temporary names."""
+        return list(map(Path, self._skipped.left_out.get(self, ())))
 
     async def _is_delivered(self, top: Path, name: str, file: FileState) -> bool:
         """Return whether `deliver:` has put this file here, and it is unmodified. A yes is cached.
@@ -365,6 +379,7 @@ class CommittedFolder:
         self._skipped.update(
             self, {str(top / name): why for name, why in (listing.skipped | listing.unreadable).items()}
         )
+        self._skipped.left_out[self] = {str(top / name): why for name, why in listing.left_out.items()}
         changes.files = {
             name: file
             for name, file in changes.files.items()

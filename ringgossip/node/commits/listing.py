@@ -18,8 +18,8 @@ from ringgossip.folders.commits import FileState, overlaps
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.scanning import reason, scan_folder, selected_among
 from ringgossip.node.sharing.selection import selection_of
-from ringgossip.node.sharing.skipped import LINKED_FOLDER
-from ringgossip.storage.files.folders import combine_signatures, list_folder
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
+from ringgossip.storage.files.folders import combine_signatures, list_source
 
 
 class ScanResult(NamedTuple):
@@ -29,6 +29,7 @@ class ScanResult(NamedTuple):
     files: dict[str, FileState]
     skipped: dict[str, str]  # name -> why commits leave it out, such as a link out of the folder
     unreadable: dict[str, str]  # name -> reason. Any of these makes the commit fail.
+    left_out: dict[str, str]  # name -> reason, for the files that are meant to stay, such as credentials
 
 
 def scope_of(share: ShareFolder, path: Path) -> str | None:
@@ -79,7 +80,10 @@ def list_scope(
         left_out=left_out,
     )
     files = {name: FileState(found, max(0, found.mtime)) for name, found in scan if overlaps(scope, name)}
-    listing = ScanResult(share.folder.resolve(), files, skipped={}, unreadable={})
+    listing = ScanResult(share.folder.resolve(), files, skipped={}, unreadable={}, left_out={})
+    listing.left_out.update(
+        (name, why) for name, why in left_out.items() if why not in (EMPTY_FOLDER, LINKED_FOLDER)
+    )
     # `selected_among` drops the folders and links with nothing to share in them, such as `lost+found`.
     for name in selected_among(share, (name for name in skipped if overlaps(scope, f"{name}/"))):
         # A bad link or an invalid name (the check returns why) only warns. Anything else fails the commit.
@@ -95,8 +99,9 @@ def list_scope(
             elif path in links and (KINDS[share.kind].live or share.exclude):
                 # A copy would contain the excluded files. Nor is one made for `live` kinds, such as logs.
                 listing.skipped[path] = LINKED_FOLDER
-            elif state := folder_state(share, listing.top / path):
+            elif state := folder_state(share, listing.top / path, secrets := dict[str, str]()):
                 files[f"{path}/"] = state
+                listing.left_out.update({f"{path}/{name}": why for name, why in secrets.items()})
         except (OSError, ArtifactRefused) as error:
             listing.unreadable[path] = reason(error) if isinstance(error, OSError) else str(error)
     return listing
@@ -109,10 +114,10 @@ def _add_link(share: ShareFolder, listing: ScanResult, link: str) -> None:
         listing.files[link] = FileState(signature, max(0, signature.mtime), link_to=target.removesuffix("/"))
 
 
-def folder_state(share: ShareFolder, folder: Path) -> FileState | None:
+def folder_state(share: ShareFolder, folder: Path, secrets: dict[str, str] | None = None) -> FileState | None:
     """Return the state of a folder that is one version; None if it has no file."""
     # One signature for each file. Combined, they show a change to any of them.
-    listing, signatures = list_folder(folder, KINDS[share.kind].chunk_size)
+    listing, signatures = list_source(folder, KINDS[share.kind].chunk_size, secrets)
     if not signatures:
         return None
     return FileState(

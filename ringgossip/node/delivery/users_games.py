@@ -23,7 +23,7 @@ from ringgossip.node.delivery.overlaps import UNREADABLE, Games, games_in, games
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection, selection_of
 from ringgossip.protocol.catalog.delivered import DeliveredPath
-from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
+from ringgossip.storage.files.sqlite_files import is_journal
 
 _MAX_LISTING_DUTY: Final = 0.01
 _MAX_REST: Final = 600.0  # A sample may have waited for the snapshot of a large database.
@@ -175,7 +175,7 @@ def _walk(
             children = {child.name: child for child in listing}
         for name, child in children.items():
             path = parent + name
-            if selection.ignores(path) or name.endswith(JOURNAL_SUFFIXES) or child.path == skipped:
+            if selection.ignores(path) or is_journal(child.path) or child.path == skipped:
                 continue
             with suppress(OSError):
                 if child.is_dir(follow_symlinks=False):

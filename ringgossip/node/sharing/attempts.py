@@ -36,7 +36,7 @@ from ringgossip.folders.sharing.targets import assign_target
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.publisher import OnlyACopy, Outcome, PathTaken, Postponed, Publication
+from ringgossip.node.publisher import IsSecret, OnlyACopy, Outcome, PathTaken, Postponed, Publication
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
@@ -274,11 +274,14 @@ class Attempts:
             seen.busy = False
             return  # Nothing was tried, so a flush still has its attempt.
         seen.tried_at, seen.content = started, None
+        self.settling.secrets.pop(name, None)
         self._report_content(name, signature, outcome)
         if signature.size == 0:
             self.settling.note_empty(name, started)
         seen.is_truncated = isinstance(outcome, TruncatedSave)
-        seen.failed_check = isinstance(outcome, ArtifactRefused) and not isinstance(outcome, Unfinished)
+        seen.failed_check = isinstance(outcome, ArtifactRefused) and not isinstance(
+            outcome, Unfinished | IsSecret
+        )
         seen.is_original &= not (seen.failed_check or isinstance(outcome, OnlyACopy))
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         try:
@@ -315,6 +318,10 @@ class Attempts:
             )
             seen.done_at, seen.evidence = started, Evidence.HASHES
             seen.content = Target.of(self.share.kind, name, copy.root.hex())
+            self.settling.refused.pop(name, None)
+        except IsSecret as secret:
+            seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
+            self.settling.secrets[name] = secret.reason
             self.settling.refused.pop(name, None)
         except PeerGone:
             return

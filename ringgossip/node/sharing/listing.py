@@ -20,7 +20,7 @@ from ringgossip.node.sharing.folder_events import FolderEvents
 from ringgossip.node.sharing.scanning import leads_out
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.storage.files.openers import is_local
-from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, JOURNALS, with_journal
+from ringgossip.storage.files.sqlite_files import JOURNALS, is_journal, with_journal
 
 MAX_UNMATCHED: Final = 1000
 
@@ -226,11 +226,12 @@ class FolderTree:
     def _is_wanted(self, parent: _Folder, path: str, *, whatever_its_name: bool) -> bool:
         """Return whether to list a new child of `parent`, and note it if it only fits no `match:`."""
         self._set_empty(parent_of(path), parent, is_empty=False)
-        subject = path if whatever_its_name else subject_of(path)
+        is_of_a_database = not whatever_its_name and is_journal(f"{self.top}/{path}")
+        subject = subject_of(path) if is_of_a_database else path
         selections = [selection for selection in parent.selections if not selection.ignores(subject)]
         if not selections or whatever_its_name:
             return bool(selections)
-        if subject.endswith(JOURNAL_SUFFIXES):
+        if is_of_a_database and not path.endswith(JOURNALS):
             return False
         is_selected = any(selection.matches(subject) for selection in selections)
         if not is_selected and len(self.unmatched) < MAX_UNMATCHED:

@@ -27,7 +27,7 @@ from ringgossip.node.sharing.touches import was_touched
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, JOURNALS, is_database_file
+from ringgossip.storage.files.sqlite_files import JOURNALS, is_database_file, is_journal
 from ringgossip.storage.snapshots.file_events import file_events
 
 _MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
@@ -49,7 +49,7 @@ class Scanner(ScanFindings):
         self._sidecars = sidecars
         self._live = KINDS[share.kind].has_games
         self.folders = FoundFolders(share, self._is_delivered)
-        self.left_out: dict[str, str] = {}  # empty folders and symlinks to folders, each with the reason
+        self.left_out: dict[str, str] = {}  # such as empty folders and credentials, each with the reason
         self.odd = OddGames()
         # Listed files that `examine` did not find. If their folder was only moved away for a moment, the
         # listing never sees a change, so the next scan has to examine them unprompted.
@@ -106,12 +106,15 @@ class Scanner(ScanFindings):
         return found, dict(findings.skipped)
 
     def _examine(self, listing: FolderTree, name: str) -> Signature | None:
-        has_journal = any(listing.has_file(name + suffix) for suffix in JOURNALS)
+        journals = (name + suffix for suffix in JOURNALS if listing.has_file(name + suffix))
+        has_journal = any(is_journal(f"{self.top}/{journal}") for journal in journals)
         if listing.has_file(name):
             is_link = listing.is_link(name)
             signature = self._kept.examine(name, is_link=is_link, has_journal=has_journal)
-            is_explained = is_link or name in self._kept.skipped or name in self.odd.empty
-            if signature is None and not is_explained and not name.endswith(JOURNAL_SUFFIXES):
+            is_explained = is_link or any(
+                name in notes for notes in (self._kept.skipped, self.left_out, self.odd.empty)
+            )
+            if signature is None and not is_explained and not is_journal(f"{self.top}/{name}"):
                 self.vanished.append(name)
             return signature
         if error := listing.error_of(name):

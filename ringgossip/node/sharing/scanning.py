@@ -7,10 +7,10 @@ Symlinks are followed only within the folder, and the store checks this again wh
 import math
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import filterfalse, islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,10 +19,11 @@ from ringgossip._base.progress import advanced, advancing
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.selection import Selection, selection_of
-from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
+from ringgossip.node.sharing.selection import Selection, is_not_the_users, selection_of
+from ringgossip.node.sharing.skipped import DUCKDB_WAL, EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, JOURNALS, with_journal
+from ringgossip.storage.files.secret_files import CREDENTIALS
+from ringgossip.storage.files.sqlite_files import JOURNALS, first_bytes, is_journal, with_journal
 
 _MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
@@ -49,7 +50,7 @@ def shared_as(shares: Iterable[ShareFolder], kind: str, path: Path) -> dict[str,
         top, selection = Path(os.path.realpath(share.folder)), selection_of(share)
         for real in (Path(os.path.realpath(path.parent), path.name), Path(os.path.realpath(path))):
             name = str(real.relative_to(top)) if real.is_relative_to(top) else ""
-            if name and not share.as_ and selection.matches(name) and not selection.ignores_any(name):
+            if name and not share.as_ and selection.selects(name):
                 return {"path": str(share.folder / name), "name": name, "metadata": dict(share.metadata)}
     return {}
 
@@ -68,8 +69,8 @@ def scan_folder(
     Adds name -> inode to `renamed` for files that were just renamed into place, and name -> reason to
     `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
     folder itself is unreadable. Symlinks that `deliver:` made are ignored. The scan does not enter a folder
-    for which `take_whole(top, name, mtime of its parent)` is true. Matching folders that are empty or
-    symlinks go to `left_out`, and what is unusual among games to `odd`.
+    for which `take_whole(top, name, mtime of its parent)` is true. What matches, but is left out on
+    purpose, goes to `left_out`, and what is unusual among games to `odd`.
     """
     findings = Findings(
         share=share,
@@ -97,7 +98,8 @@ def scan_folder(
             continue
         if below and not entries and selection.matches(below):
             findings.skip(below, EMPTY_FOLDER)
-        have_journal = {entry.name.rpartition("-")[0] for entry in entries if entry.name.endswith(JOURNALS)}
+        journals = (entry for entry in entries if entry.name.endswith(JOURNALS) and is_journal(entry.path))
+        have_journal = {entry.name.rpartition("-")[0] for entry in journals}
         for missing in sorted(have_journal and have_journal.difference(entry.name for entry in entries)):
             findings.note_lone_wal(str(Path(below, missing)))
         for entry in entries:
@@ -153,7 +155,7 @@ class Findings:
         """Return the signature of a file that the entry publishes. `changed` is its folder's mtime."""
         advanced()
         share, top, path = self.share, self.top, f"{self.top}/{name}"
-        matches = not name.endswith(JOURNAL_SUFFIXES) and self._selection.matches(name)
+        matches = self._selection.matches(name) and not is_journal(path)
         if share.folders is True and not (matches and os.path.isdir(path)):  # noqa: PTH112
             return None
         if not matches and not is_link:
@@ -170,6 +172,9 @@ class Findings:
             self.skip(name, why)
         if found is None:
             return None
+        if why := self._why_left_out(name, path, is_link=is_link):
+            self.left_out[name] = why
+            return None
         if not found.st_size and KINDS[share.kind].has_games:
             if self.odd is not None:
                 self.odd.empty[name] = None
@@ -179,6 +184,15 @@ class Findings:
         signature = Signature.of(found)
         self._note_rename(name, signature, changed)
         return with_journal(signature, path) if has_journal or is_link else signature
+
+    def _why_left_out(self, name: str, path: str, *, is_link: bool) -> str:
+        """Return why a file that `match:` selects stays on this machine; empty if it is sent."""
+        target = os.path.relpath(os.path.realpath(path), self.top) if is_link else name
+        if name in self._selection.credentials or (is_link and target in self._selection.credentials):
+            return CREDENTIALS
+        if name.endswith(".wal") and first_bytes(path.removesuffix(".wal"), 12)[8:] == b"DUCK":
+            return DUCKDB_WAL
+        return ""
 
     def _note_rename(self, name: str, signature: Signature, changed: int | None) -> None:
         if signature.ctime <= signature.mtime:
@@ -243,6 +257,33 @@ def _examine(
         return None, LINKED_FOLDER if matches else None
     why = check_artifact_name(name)
     return (None, why) if why else (found, None)
+
+
+def ignored_by_all(shares: Collection[ShareFolder]) -> list[Path]:
+    """Return some of the files and folders that an entry ignores, and that no other one takes. Blocks."""
+
+    def is_taken(path: Path) -> bool:
+        above = (share for share in shares if path.is_relative_to(share.folder))
+        names = ((selection_of(share), str(path.relative_to(share.folder))) for share in above)
+        return any(
+            name == "." or (not selection.ignores_any(name) and (selection.matches(name) or path.is_dir()))
+            for selection, name in names
+        )
+
+    ignored = (path for share in shares for path in _ignored_by_name(share))
+    return list(islice(filterfalse(is_taken, ignored), MAX_SKIPPED))
+
+
+def _ignored_by_name(share: ShareFolder) -> Iterator[Path]:
+    """Yield the files and folders that `match:` may select, but that are excluded or temporary. Blocks."""
+    selection = selection_of(share)
+    for top, folders, files in advancing(os.walk(share.folder)):
+        below = "".join(f"{part}/" for part in Path(top).relative_to(share.folder).parts)
+        ignored = {name for name in (*folders, *files) if selection.ignores(below + name)}
+        listed = [name for name in files if name in ignored and selection.matches(below + name)]
+        listed += [name for name in folders if name in ignored and selection.may_match_below(below + name)]
+        yield from (Path(top, name) for name in listed if not is_not_the_users(name))
+        folders[:] = [name for name in folders if name not in ignored]
 
 
 def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:

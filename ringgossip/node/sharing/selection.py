@@ -1,4 +1,4 @@
-"""Decide which paths a `share:` entry selects: `match:`, `exclude:` and temporary names.
+"""Decide which paths a `share:` entry selects: `match:`, `exclude:`, temporary names and credentials.
 
 `match:` applies to a whole path below the shared folder. An `exclude:` pattern with a slash does too; one
 without, like a temporary name, applies to a name at any depth. Scans do not enter an excluded folder.
@@ -14,11 +14,13 @@ from typing import Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
-from ringgossip.filters import Exclusions, Globs, globs_of
+from ringgossip.filters import Exclusions, Globs, globs_of, is_excluded
+from ringgossip.storage.files.secret_files import CredentialNames
 
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
 # Names of the file system itself. NFS and FUSE rename a file that is deleted while it is open.
 _OF_THE_SYSTEM: Final = (f".nfs{'[0-9a-f]' * 4}*", ".fuse_hidden*", "lost+found")
+_NOT_THE_USERS: Final = (f"{RESERVED}*", *_OF_THE_SYSTEM)
 # rsync appends six random characters, as in `.model.pth.9NfEJe`. Unlike `.sha256` or `.backup`, 99 in 100 of
 # them have a capital, or a digit before a letter.
 _ANY: Final = "[0-9A-Za-z]"
@@ -48,7 +50,8 @@ class Selection:
     def __init__(self, match: Globs, exclude: Iterable[str] = ()) -> None:
         globs = globs_of(match)
         temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
-        self._ignored = Exclusions([f"{RESERVED}*", *_OF_THE_SYSTEM, *temporary, *exclude])
+        self._ignored = Exclusions([*_NOT_THE_USERS, *temporary, *exclude])
+        self.credentials = CredentialNames(globs)
         self._match = re.compile("|".join(map(translate, globs))).match
         self._prefixes = [re.split(r"[*?[]", glob)[0] for glob in globs]
 
@@ -58,7 +61,7 @@ class Selection:
 
     def selects(self, path: str) -> bool:
         """Return whether a file at this path is published."""
-        return self.matches(path) and not self.ignores_any(path)
+        return self.matches(path) and not self.ignores_any(path) and path not in self.credentials
 
     def may_match_below(self, folder: str) -> bool:
         """Return whether `match:` could fit a path in this folder."""
@@ -71,6 +74,11 @@ class Selection:
     def ignores_any(self, path: str) -> bool:
         """Return whether this entry, or a folder above it, is excluded or temporary."""
         return self._ignored.covers(path)
+
+
+def is_not_the_users(name: str) -> bool:
+    """Return whether the peer or the file system has made a file of this name."""
+    return is_excluded(name, _NOT_THE_USERS)
 
 
 def selection_of(share: ShareFolder) -> Selection:

@@ -29,12 +29,12 @@ from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dedupe import SharedCopies
-from ringgossip.node.sharing.duckdb_wals import DuckDbWals
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.former_folders import DroppedFolders
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames
+from ringgossip.node.sharing.scanning import ignored_by_all
 from ringgossip.node.sharing.scans import needs_whole_scans
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
@@ -66,7 +66,6 @@ class Shares:
         self._folders: dict[ShareFolder, SharedFolder] = {}
         self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
         self._renames: dict[str, RenamedGames] = {}  # by kind
-        self._duckdb_wals = DuckDbWals(engine)
         self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
         self._unattended: list[Path] = []
@@ -81,7 +80,7 @@ class Shares:
 
     def problems(self) -> list[Problem]:
         """Return the problems of all entries, for `status`."""
-        found = [*self.dropped.problems(), *self.skipped.problems(), *self._duckdb_wals.problems()]
+        found = [*self.dropped.problems(), *self.skipped.problems()]
         for share, folder in self._folders.items():
             names = self._names[share]
             outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
@@ -172,6 +171,14 @@ class Shares:
                 unpublished = await flush_all(self.folders(), deadline)
         return unpublished + written.unpublished()
 
+    async def left_out(self, deadline: float) -> list[str]:
+        """Return the files and folders that stay here because of their names, or because they are secret."""
+        found = {path for folder in self.folders() for path in folder.left_out()}
+        shares = self._engine.config.share
+        with trio.move_on_at(max(deadline, trio.current_time() + _MIN_CHECK_SECONDS)):
+            found.update(await self._engine.pools.folders.call(partial(ignored_by_all, shares)))
+        return sorted(map(str, found))[:MAX_SKIPPED]
+
     def rejected_copies(self) -> list[str]:
         """Return the copies of withdrawn models and npz that a drain has left unpublished."""
         return sorted(
@@ -184,7 +191,6 @@ class Shares:
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""
         shares = self._engine.config.share
-        self._duckdb_wals.start()
         self.started.set()  # Waiters resume after the loop below, which has no checkpoint.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._engine.faults.keep_running, "scans of former folders", self.dropped.run)

@@ -13,6 +13,8 @@ UNREADABLE_FOLDER = "the folder cannot be read"
 # These hold no data and are common, so `status` lists them without a warning.
 EMPTY_FOLDER = "it is an empty folder, and travels only inside one that `folders:` selects"
 LINKED_FOLDER = "it is a link to a folder that `folders:` of the same entry does not select"
+# DuckDB deletes this file when it closes the database. A reader would keep its copy, and fail to replay it.
+DUCKDB_WAL = "it is DuckDB's write-ahead log, whose rows are sent once DuckDB has closed the database"
 
 
 class Skipped:

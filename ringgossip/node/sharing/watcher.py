@@ -47,7 +47,15 @@ from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.scans import PartialScans, Scan, WholeScans, judges_touches
 from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import EMPTY_FOLDER, MAX_LISTED, MAX_SKIPPED, UNREADABLE_FOLDER, Skipped
+from ringgossip.node.sharing.skipped import (
+    DUCKDB_WAL,
+    EMPTY_FOLDER,
+    LINKED_FOLDER,
+    MAX_LISTED,
+    MAX_SKIPPED,
+    UNREADABLE_FOLDER,
+    Skipped,
+)
 from ringgossip.node.sharing.tree import Tree
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
@@ -240,10 +248,27 @@ class SharedFolder:
         skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
         self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
         unfinished = self._with_remedies(settling.unfinished)
-        left_out = islice(chain(unfinished.items(), self.scanner.left_out.items()), MAX_LISTED)
+        left_out = islice(
+            chain(unfinished.items(), self._kept_here().items(), self.scanner.left_out.items()), MAX_LISTED
+        )
         self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
         if self._names is not None and scan.error is None:
             await self._names.follow_deletions(settling, absent, self._workers, self.saves)
+
+    def _kept_here(self) -> dict[str, str]:
+        """Return name -> reason for the secrets, and for the other files that are left out on purpose."""
+        files = {
+            name: why
+            for name, why in self.scanner.left_out.items()
+            if why not in (EMPTY_FOLDER, LINKED_FOLDER)
+        }
+        return files | self.settling.secrets
+
+    def left_out(self) -> list[Path]:
+        """Return what the last scan has left out on purpose, apart from excluded and temporary names."""
+        return [
+            self.share.folder / name for name in self._kept_here() if name not in self.scanner.odd.aliases
+        ]
 
     def _excluded_bytes(self) -> dict[str, int]:
         """Return how many bytes of each folder that stays whole would be left out of a new one."""
@@ -428,6 +453,8 @@ class SharedFolder:
             return [self.share.folder / name for name in ("", *known)]
         refused = (name for name in self.settling.refused if not self._is_of_another_kind(name))
         names = {*self.settling.unpublished(pending, began), *refused, *unreadable}
+        # A writer that was killed leaves its last rows there.
+        names.update(name for name, why in self.scanner.left_out.items() if why == DUCKDB_WAL)
         if self._names is not None:
             names.update(self._names.records.unpublished_leftovers())
         return [*(self.share.folder / name for name in names), *self.departures.stranded()]

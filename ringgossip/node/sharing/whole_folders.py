@@ -30,7 +30,7 @@ from ringgossip.node.sharing.file_formats import DATABASES, has_checkpoint_forma
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.node.sharing.touches import was_touched
-from ringgossip.storage.files.folders import combine_signatures, list_folder, scan
+from ringgossip.storage.files.folders import combine_signatures, list_source, scan
 from ringgossip.storage.files.sqlite_files import is_database_file
 
 
@@ -53,6 +53,7 @@ class FoundFolders:
         self._copied_links: set[str] = set()  # the symlinks among `found`
         self._taken: dict[str, int] = {}  # name -> mtime of its parent
         self._digests: dict[str, int] = {}  # name -> hash of its files' stats
+        self._secrets: dict[str, dict[str, str]] = {}  # name -> the files left out of it, with the reasons
 
     def take(self, top: Path, path: str, changed: int) -> bool:
         """Return whether a folder is one version, so that its files are not listed singly. Blocks."""
@@ -139,6 +140,9 @@ class FoundFolders:
         self.in_pieces = {name for name in self.in_pieces if os.path.lexists(top / name)}
         self.published_whole = {name for name in self.published_whole if os.path.lexists(top / name)}
         self._copied_links = found.keys() - taken.keys()
+        self._secrets = {name: self._secrets[name] for name in self._secrets.keys() & {*taken, *found}}
+        for name, secrets in self._secrets.items():
+            left_out |= {name + path: why for path, why in secrets.items()}
         return {name: folder.signature for name, folder in found.items()} | links
 
     def _as_link(self, top: Path, link: str, folder: ScannedFolder | None) -> Signature | None:
@@ -185,7 +189,10 @@ class FoundFolders:
         digest = hash((state.st_ino, entries))
         if self._digests.get(name) == digest:
             return self.found[name]  # unchanged, the common case: skip rebuilding the listing
-        listing, signatures = list_folder(top, KINDS[self._share.kind].chunk_size)
+        secrets = self._secrets[name] = {}
+        listing, signatures = list_source(top, KINDS[self._share.kind].chunk_size, secrets)
+        if not signatures:
+            return None
         files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))
         may_lack_shards = _may_lack_shards(top, files)
         spans_machines = self._has_delivered_shards(name, top, files) or (
@@ -227,6 +234,7 @@ class FoundFolders:
             entry.path: was_touched(top / entry.path, stat)
             for entry, stat in stats.items()
             if entry.is_file and stat.st_mtime_ns != mtimes.get(entry.path)
+            if entry.path not in self._secrets[name]
         }
 
 

@@ -191,6 +191,7 @@ class SyncVerbs:
         report = replace(report, below=(*in_doubt, *report.below))
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
         not_covered += self._shares.rejected_copies()
+        not_covered += [] if is_stop or self._engine.closed else await self._shares.left_out(end)
         return drain_result(report, unpublished + dropped + changed, not_covered)
 
     async def _finish_rotations(self) -> None:

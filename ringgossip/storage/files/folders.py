@@ -62,6 +62,7 @@ from ringgossip.storage.files.disk import (
     written_ranges,
 )
 from ringgossip.storage.files.openers import is_in_use
+from ringgossip.storage.files.secret_files import secret_inside
 from ringgossip.storage.index.connection import Pending
 
 MAX_OPEN: Final = 16  # open files per folder
@@ -689,7 +690,33 @@ def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
 
     Raises `ArtifactRefused` for an entry that cannot be published, and `OSError`.
     """
+    return _listing_of(top, dict(scan(top)), chunk_size)
+
+
+def list_source(
+    top: Path, chunk_size: int, secrets: dict[str, str] | None = None
+) -> tuple[Listing, list[Signature]]:
+    """Like `list_folder`, for a user's folder that is to be published.
+
+    Its secrets, and the symlinks to them, are left out, and added to `secrets` as path -> reason.
+    """
     found = dict(scan(top))
+    reasons = {entry.path: secret_inside(top, entry.path, entry.size) for entry in found if entry.is_file}
+    reasons = {path: why for path, why in reasons.items() if why}
+    if reasons:
+        real = os.path.realpath(top)
+        for link in (entry.path for entry in found if entry.target):
+            if why := reasons.get(os.path.relpath(os.path.realpath(top / link), real), ""):
+                reasons[link] = why
+        found = {entry: state for entry, state in found.items() if entry.path not in reasons}
+    if secrets is not None:
+        secrets.update(reasons)
+    return _listing_of(top, found, chunk_size)
+
+
+def _listing_of(
+    top: Path, found: dict[Entry, os.stat_result], chunk_size: int
+) -> tuple[Listing, list[Signature]]:
     try:
         listing = Listing(found, chunk_size)
     except ArtifactRefused as problem:

@@ -9,10 +9,12 @@ Source: SQLite's file format, sections 1.3, 3 and 4; "How To Corrupt An SQLite D
 import contextlib
 import os
 import stat
+import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip.storage.files.disk import Signature, remove
 from ringgossip.storage.files.openers import is_sole_opener
 
@@ -21,6 +23,10 @@ JOURNAL_SUFFIXES: Final = ("-wal", "-shm", "-journal")
 JOURNALS: Final = ("-wal", "-journal")  # A commit ends with a change to one of these.
 _NEWEST_MINOR: Final = 80  # highest minor version of SQLite 3 to try; far ahead of today's
 MAGIC: Final = b"SQLite format 3\0"
+_JOURNAL_MAGIC: Final = bytes.fromhex("d9d505f920a163d7")
+_WAL_MAGICS: Final = (bytes.fromhex("377f0682"), bytes.fromhex("377f0683"))
+_WAL_INDEX_VERSION: Final = (3007000).to_bytes(4, sys.byteorder)
+_SIDE_FILE_MAGICS: Final = (_JOURNAL_MAGIC, *_WAL_MAGICS, _WAL_INDEX_VERSION)
 # The header bytes that a change of journal mode rewrites: the read and write format versions, the change
 # counter, and the version-valid-for number with the SQLite library version.
 _MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
@@ -40,6 +46,29 @@ def is_database_file(path: Path) -> bool:
             stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
             return is_database(memoryview(os.read(fd, HEADER_BYTES)))
     return False
+
+
+def is_journal(path: str) -> bool:
+    """Return whether a file is SQLite's `-wal`, `-shm` or `-journal`, unlike `wall-street-journal`. Blocks.
+
+    It is if its database is beside it; a new one is empty until its first commit. Without its database, as
+    after a rename, its own first bytes decide.
+    """
+    if not path.endswith(JOURNAL_SUFFIXES):
+        return False
+    database = Path(path.rpartition("-")[0])
+    with contextlib.suppress(OSError):
+        if database.stat().st_size == 0 or is_database_file(database):
+            return True
+    start = first_bytes(path, len(_JOURNAL_MAGIC))
+    return start.startswith(_SIDE_FILE_MAGICS) or not start.strip(b"\0")
+
+
+def first_bytes(path: str, count: int) -> bytes:
+    """Return the start of a file; empty if it cannot be read. Blocks."""
+    with contextlib.suppress(OSError), open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
+        return os.read(fd, count)
+    return b""
 
 
 def undo_mode_switch(start: memoryview, header: bytes) -> None:

@@ -20,7 +20,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.folders import (
     FolderFiles,
     combine_signatures,
-    list_folder,
+    list_source,
 )
 from ringgossip.storage.files.hashing import Hashing
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
@@ -48,7 +48,7 @@ class FolderReader:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         locate_inside(inside, top)
         try:
-            listing, signatures = list_folder(top, rules.chunk_size)
+            listing, signatures = list_source(top, rules.chunk_size)
             before = combine_signatures(top, listing, signatures)
             known = self._rows.known(rules, top, before.pack())
             stored = None if known is None else self._unsigned.find_and_reserve(known.root, top, before)
@@ -58,7 +58,7 @@ class FolderReader:
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             with contextlib.closing(FolderFiles(top, listing)) as files:
                 manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
-                if list_folder(top, rules.chunk_size) != (listing, signatures):
+                if list_source(top, rules.chunk_size) != (listing, signatures):
                     raise ArtifactRefused(
                         f"{top} changed while it was read: publish it when its writer is done"
                     )

@@ -1,0 +1,93 @@
+"""Recognise the files that must not leave this machine: credentials by name, tokens and keys by content.
+
+A user runs `ringgossip token -o trainer.token` in a mirrored run folder, which also has the job's `.env`.
+Workers are rented, and must get neither. A file's mode shows nothing, because `mkstemp` makes every file 600.
+
+Content counts only if the secret is the whole file: a corpus may quote a key.
+"""
+
+import re
+from collections.abc import Callable, Iterable
+from fnmatch import translate
+from pathlib import Path
+from typing import Final
+
+from ringgossip.storage.files.sqlite_files import first_bytes, is_database_file
+
+# The last components of their paths. Other hidden files travel, because zarr and git need theirs.
+_CREDENTIAL_FILES: Final = (
+    ".env",
+    ".env.*",
+    ".envrc",
+    ".netrc",
+    ".pgpass",
+    ".pypirc",
+    ".npmrc",
+    ".s3cfg",
+    ".git-credentials",
+    ".git/config",
+    ".git/modules/*/config",
+    ".aws/*",
+    ".ssh/*",
+    ".kube/config",
+    ".docker/config.json",
+    "huggingface/token",
+    "huggingface/stored_tokens",
+    "application_default_credentials.json",
+    "kaggle.json",
+    "rclone.conf",
+    "gossip.keys",
+)
+CREDENTIALS: Final = "files of this name usually hold credentials"
+
+_MIN_BYTES: Final = 64  # one gossip key
+_MAX_BYTES: Final = 64 << 10  # A private key with its chain of certificates has a few KiB.
+_SMALLEST_PAGE: Final = 512
+_TOKEN: Final = re.compile(r"""["']?ringgossip\d+_[\w\s-]{100,}["']?""", re.ASCII)
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----.*?(-----END [A-Z0-9 ]+-----|\Z)", re.DOTALL)
+_PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY")
+# What `openssl pkcs12` writes between the blocks.
+_PEM_ATTRIBUTE: Final = re.compile(r"(Bag|Key) Attributes.*|(subject|issuer)=.*|\s+[\w. ]+:.*|\s*")
+
+
+class CredentialNames:
+    """The usual credential files, except those that one of `globs` spells out."""
+
+    def __init__(self, globs: Iterable[str] = ()) -> None:
+        spelled_out = " ".join(globs)
+        names = [name for name in _CREDENTIAL_FILES if name.partition("*")[0] not in spelled_out]
+        self._search = re.compile(f"/(?:{'|'.join(map(translate, names)) or '(?!)'})").search
+
+    def __contains__(self, path: str) -> bool:
+        return self._search(f"/{path}") is not None
+
+
+_USUAL_NAMES: Final = CredentialNames()
+
+
+def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
+    """Return which secret this content is, as a reason not to send it; empty if it is none."""
+    text = content.decode("utf-8-sig", errors="replace").strip()
+    if _TOKEN.fullmatch(text):
+        return "it is a token that admits machines to a cluster"
+    if _PRIVATE_KEY.search(text):
+        between_blocks = _PEM_BLOCK.sub("\n", text).splitlines()
+        if all(map(_PEM_ATTRIBUTE.fullmatch, between_blocks)):
+            return "it is a private key"
+    if is_gossip_key(text.partition("\n")[0].strip()):
+        return "it holds this cluster's gossip keys"
+    return ""
+
+
+def secret_at(path: Path, size: int, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
+    """Like `secret_in`, for a file of this size. Blocks."""
+    if not _MIN_BYTES <= size <= _MAX_BYTES:
+        return ""
+    if size % _SMALLEST_PAGE == 0 and is_database_file(path):
+        return ""  # Closing a descriptor of it would drop the locks of a connection in this process.
+    return secret_in(first_bytes(str(path), _MAX_BYTES), is_gossip_key)
+
+
+def secret_inside(folder: Path, path: str, size: int) -> str:
+    """Return why a file is left out of a folder that is sent whole; empty if it is sent. Blocks."""
+    return CREDENTIALS if path in _USUAL_NAMES else secret_at(folder / path, size)
