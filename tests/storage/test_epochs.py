@@ -97,10 +97,8 @@ RENAME = "ALTER TABLE games RENAME body TO moves;"
 SCORED = SCHEMAS["rows"] + "UPDATE games SET score = game_id;"
 
 
-def test_renamed_column_beside_other_changes_is_no_new_start() -> None:
-    more = "ALTER TABLE games RENAME score TO points; ALTER TABLE games ADD note;"
-    more += "DELETE FROM games WHERE game_id < 99"
-    assert not verdict(SCORED, RENAME + more)
+def test_renamed_column_beside_deleted_games_is_no_new_start() -> None:
+    assert not verdict(SCORED, RENAME + "DELETE FROM games WHERE game_id < 99")
 
 
 @pytest.mark.parametrize(
@@ -123,10 +121,23 @@ def test_dropped_empty_column_is_not_taken_for_the_next_one() -> None:
     assert verdict(empty, "ALTER TABLE games DROP score; ALTER TABLE games ADD remark")
 
 
-def test_rarely_set_column_that_gives_way_to_another_is_a_new_start() -> None:
-    rare = SCHEMAS["rows"] + "UPDATE games SET score = 1 WHERE game_id = 2"
-    assert verdict(rare, "ALTER TABLE games DROP score; ALTER TABLE games ADD points")
-    assert not verdict(rare, "ALTER TABLE games RENAME score TO points; ALTER TABLE games ADD note")
+@pytest.mark.parametrize("default", ["NULL", "0"])
+@pytest.mark.parametrize(
+    "migration",
+    [
+        "ALTER TABLE games DROP flagged; ALTER TABLE games ADD reviewed DEFAULT {0}",
+        # A rebuilt table: three changes of the schema, like one rename and two added columns.
+        """CREATE TABLE new(id INTEGER PRIMARY KEY, body, reviewed DEFAULT {0}, a, b);
+           INSERT INTO new(id, body) SELECT id, body FROM games;
+           DROP TABLE games; ALTER TABLE new RENAME TO games""",
+    ],
+    ids=["altered", "rebuilt"],
+)
+def test_rarely_set_column_that_gives_way_to_another_is_a_new_start(migration: str, default: str) -> None:
+    rare = f"CREATE TABLE games(id INTEGER PRIMARY KEY, body, flagged DEFAULT {default});"
+    rare += fill_sql("games", f"i, randomblob(200), {default}")
+    rare += "UPDATE games SET flagged = 1 WHERE id = 2"
+    assert verdict(rare, migration.format(default))
 
 
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])

@@ -206,13 +206,18 @@ def follow_renamed_columns(database: Queryable, file: str, earlier: Sample) -> N
     """Give the columns in `earlier` the names that they have now, if this is the file that it was taken from.
 
     A migration renames `note` to `remark`. The sampled rows could then no longer be read, and would all seem
-    to be gone. A table with any other change of its columns stays as it was sampled.
+    to be gone.
+
+    Equal values do not prove a rename: a rarely set flag may have been dropped, and another added with the
+    same default. That takes at least two changes of the schema, so only a single change is followed.
     """
     if not file or file != earlier.file:
         return
     for table in [earlier, *(earlier.tables or earlier.others)]:
         with contextlib.suppress(sqlite3.Error, UnicodeError):
-            renamed = _with_new_names(database, table, earlier.schema_version)
+            if _schema_version(database) - 1 != earlier.schema_version:
+                return
+            renamed = _with_new_name(database, table)
             if renamed is not None:
                 table.columns = renamed.columns
                 table.key = renamed.key
@@ -525,45 +530,21 @@ def _missing_columns(database: Queryable, sample: Sample) -> set[int]:
     return {position for position, name in enumerate(sample.columns) if name.lower() not in names}
 
 
-def _with_new_names(database: Queryable, table: Sample, schema_version: int | None) -> Sample | None:
-    """Return the sample under today's column names; None unless each missing column was renamed.
-
-    It was if a new column has its position, and its values in all finished sampled rows that are left.
-
-    If those are all NULL, a rarely set column may have been dropped, and another added in its position. That
-    takes two changes of the schema, so their number since `schema_version` must leave no room for it.
-    """
-    missing = _missing_columns(database, table) if table.games else set()
-    if not missing:
+def _with_new_name(database: Queryable, table: Sample) -> Sample | None:
+    """Return the sample under today's column names; None unless one differs, and has its sampled values."""
+    missing = _missing_columns(database, table)
+    names = [name for name, _ in _columns(database, table.table)]
+    if len(missing) != 1 or len(names) != len(table.columns):
         return None
-    all_names = [name for name, _ in _columns(database, table.table)]
-    names = all_names[: len(table.columns)]
-    if len(names) < len(table.columns):
-        return None
-    changed = {
-        position for position, name in enumerate(names) if name.lower() != table.columns[position].lower()
-    }
-    if changed != missing:
-        return None  # The later columns have moved up, because one was dropped.
-    new_names = {table.columns[position].lower(): names[position] for position in missing}
-    key = [new_names.get(name.lower(), name) for name in table.key]
+    [position] = missing
+    old_name = table.columns[position].lower()
+    key = [names[position] if name.lower() == old_name else name for name in table.key]
     renamed = msgspec.structs.replace(table, columns=names, key=key)
-    compared = []
     for game in table.games or ():
         now = None if game.in_progress else _row(database, renamed, game.key)
-        if now is None:
-            continue
-        if any(_digest_of_value(now[position]) != game.values[position] for position in missing):
+        if now is not None and _digest_of_value(now[position]) != game.values[position]:
             return None
-        compared.append(game)
-    if not compared:
-        return None
-    if all(any(game.values[position] for game in compared) for position in missing):
-        return renamed
-    renames_and_additions = len(missing) + len(all_names) - len(names)
-    if schema_version is not None and _schema_version(database) == schema_version + renames_and_additions:
-        return renamed
-    return None
+    return renamed
 
 
 def _leave_out_columns(sample: Sample, positions: set[int]) -> None:
