@@ -6,7 +6,7 @@
 #       static_configs:
 #         - targets: ["gpu-1:8790", "gpu-2:8790"]
 #
-# To be scraped, a peer needs `status: 0.0.0.0:8790` in node.yaml, and its host name in `status_names:`.
+# To be scraped, a peer needs `status: 0.0.0.0:8790` in node.yaml. Other machines then get /health and /metrics.
 groups:
   - name: ringgossip
     rules:

@@ -83,6 +83,7 @@ spec:
             - {name: RINGGOSSIP_JOIN, value: "@/etc/ringgossip/token"}
             - {name: RINGGOSSIP_DATA, value: /var/lib/ringgossip}
             - {name: RINGGOSSIP_DRAIN_SECONDS, value: "@DRAIN@"}
+            # The network gets only /health and /metrics. For all pages: kubectl port-forward ringgossip-0 8790
             - {name: RINGGOSSIP_STATUS, value: "0.0.0.0:8790"}
           ports:
             - {name: peer, containerPort: 7946, protocol: TCP}

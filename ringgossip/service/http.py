@@ -1,8 +1,10 @@
 """A small read-only HTTP server: GET and HEAD, with limits on sizes, time and connections.
 
 Page handlers answer from memory and never wait for a disk or a lock, so monitoring
-works on a fully loaded peer. There is no authentication. A `Feed` streams updates
-as server-sent events.
+works on a fully loaded peer. A `Feed` streams updates as server-sent events.
+
+There is no authentication, so other machines get only `MONITOR_PAGES`, unless they
+use a host name that the user has listed.
 
 With DNS rebinding, a web page can point its own domain at this machine and read our
 responses through the user's browser. `HostCheck` therefore rejects unknown host names.
@@ -13,7 +15,7 @@ systems use DNS names that we cannot know.
 import ipaddress
 import json
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -95,15 +97,22 @@ class HostCheck:
     IP addresses are accepted because they cannot be rebound; on a loopback port, only loopback addresses are.
     """
 
-    def __init__(self, local: bool, names: Iterable[str] = ()) -> None:
-        """`local`: the port is bound to loopback. `names`: the accepted host names besides `localhost`."""
+    def __init__(self, local: bool, listed: Iterable[str], ours: Iterable[str]) -> None:
+        """`local`: the port is bound to loopback. `listed`: `status_names`. `ours`: this machine's names."""
         self._local = local
-        self._names = {"localhost", *(_plain_name(name) for name in names)}
+        self._listed = set(map(_plain_name, listed))
+        self._names = {"localhost", *self._listed, *map(_plain_name, ours)}
 
-    def refusal(self, path: str, headers: Iterable[tuple[bytes, bytes]]) -> "Page | None":
-        """Return an error page if the request names an unknown host; None if it is accepted."""
+    def refusal(self, path: str, headers: Sequence[tuple[bytes, bytes]], is_remote: bool) -> "Page | None":
+        """Return the page to send instead of the requested one; None if the request is accepted."""
         if path in MONITOR_PAGES and not self._local:
             return None
+        by_name = {name: value.decode("ascii", "replace") for name, value in headers}
+        if is_remote and _name_in(by_name.get(b"host", "")) not in self._listed:
+            # Kubernetes restarts a pod whose liveness probe fails, so that probe cannot use `/health`.
+            if path == "/status" and by_name.get(b"user-agent", "").startswith("kube-probe/"):
+                return text_page("running")
+            return text_page(_NOT_LISTED, 403)
         for header, status in ((b"host", 421), (b"origin", 403)):
             for name, value in headers:
                 text = value.decode("ascii", "replace")
@@ -113,10 +122,9 @@ class HostCheck:
         return None
 
     def _knows(self, host: str) -> bool:
-        found = _HOST.fullmatch(host)
-        if found is None:
+        name = _name_in(host)
+        if name is None:
             return False
-        name = found["six"] or _plain_name(found["name"])
         try:
             return ipaddress.ip_address(name).is_loopback or not self._local
         except ValueError:
@@ -124,6 +132,18 @@ class HostCheck:
 
 
 _REFUSED = "unknown host name: if it is this machine's, add it to `status_names:` in node.yaml"
+_NOT_LISTED = (
+    "other machines get only /health and /metrics: use an ssh tunnel, or add this host to `status_names:` "
+    "in node.yaml, which opens all pages without a password"
+)
+
+
+def _name_in(host: str) -> str | None:
+    """Return the name or IP address in a `Host` header; None if it is malformed."""
+    found = _HOST.fullmatch(host)
+    if found is None:
+        return None
+    return found["six"] or _plain_name(found["name"])
 
 
 def _plain_name(name: str) -> str:
@@ -181,23 +201,23 @@ async def serving_pages(
     nursery: trio.Nursery,
     note_fault: NoteFault | None = None,
     *,
-    names: Iterable[str] = (),
+    names: Sequence[str] = (),
     outside: Iterable[str] = (),
     warn: Callable[[Problem], None] = lambda _: None,
 ) -> AsyncIterator[Address]:
     """Serve `pages` by path in `nursery`; yield the bound address, with the actual port.
 
     An unexpected exception fails only one page or connection, and is passed to `note_fault`. The accepted
-    host names are `localhost` and `names`. If other machines can reach the port, `warn` is called and the
-    names in `outside` are accepted too.
+    host names are `localhost` and `names`. If the port is not on loopback, this machine may also use the
+    names in `outside`, and `warn` is called if `names` open all pages to other machines.
     """
     address, listeners = port
     bound = [listener.socket.getsockname() for listener in listeners]
     local = all(ipaddress.ip_address(host.partition("%")[0]).is_loopback for host, *_ in bound)
-    if not local:
-        text = f"status: {address} is open to other machines, without a password"
-        warn(problem("status_port_open", text, "if that is not wanted, bind it to 127.0.0.1"))
-    site = _Site(pages, HostCheck(local, names if local else (*names, *outside)), note_fault or _log, {})
+    if names and not local:
+        text = f"status: all pages at {address} are open to other machines, without a password"
+        warn(problem("status_port_open", text, "to open only /health and /metrics, remove `status_names:`"))
+    site = _Site(pages, HostCheck(local, names, () if local else outside), note_fault or _log, {})
     scopes = [trio.CancelScope() for _ in listeners]
     for listener, scope in zip(listeners, scopes):
         nursery.start_soon(_accept, listener, site, scope, nursery)
@@ -241,11 +261,21 @@ async def _connection(stream: trio.SocketStream, site: _Site, slot: trio.CancelS
     try:
         with slot:
             async with stream:
-                await converse(stream, partial(_answer, site=site), ends, on_idle)
+                answer = partial(_answer, site=site, is_remote=_is_remote(stream))
+                await converse(stream, answer, ends, on_idle)
     except Exception as error:
         site.note_fault("a connection to the status pages", error)
     finally:
         open_slots.pop(slot, None)
+
+
+def _is_remote(stream: trio.SocketStream) -> bool:
+    """Return whether the client is on another machine, or behind a service mesh's proxy on this one."""
+    try:
+        ours, theirs = stream.socket.getsockname()[0], stream.socket.getpeername()[0]
+    except OSError:  # The client has disconnected.
+        return True
+    return theirs != ours and not ipaddress.ip_address(ours).is_loopback
 
 
 async def converse(stream: Stream, answer: Answer, ends: float, on_idle: Callable[[], None]) -> None:
@@ -309,10 +339,10 @@ async def _request(http: h11.Connection, stream: Stream) -> h11.Request | None:
             return None
 
 
-async def _answer(request: h11.Request, site: _Site) -> Page | Feed | Download:
+async def _answer(request: h11.Request, site: _Site, is_remote: bool) -> Page | Feed | Download:
     """Route a request to its page handler."""
     path, _, query = request.target.decode("ascii", "replace").partition("?")
-    refusal = site.check.refusal(path, request.headers)
+    refusal = site.check.refusal(path, request.headers, is_remote)
     if refusal is not None:
         return refusal
     page = site.pages.get(path)

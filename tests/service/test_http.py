@@ -13,6 +13,7 @@ from ringgossip.identity import Address
 from ringgossip.service.http import (
     MAX_CONNECTIONS,
     Feed,
+    HostCheck,
     Page,
     Query,
     json_page,
@@ -214,6 +215,27 @@ async def test_public_address_serves_monitors_and_warns() -> None:
             assert b" 421 " in await ask(address, named(host).replace(b"/health", b"/broken")), host
     [warning] = said
     assert warning.code == "status_port_open"
+
+
+@pytest.mark.parametrize(
+    ("path", "headers", "expected"),
+    [
+        ("/metrics", {b"host": b"any.example"}, None),
+        ("/cluster", {b"host": b"Status.Example:8790"}, None),
+        ("/cluster", {b"host": b"status.example", b"origin": b"https://other.example"}, 403),
+        ("/cluster", {b"host": b"10.0.0.7:8790"}, 403),
+        ("/cluster", {b"host": b"gpu-1"}, 403),
+        ("/cluster", {b"host": b"localhost"}, 403),
+        ("/cluster", {}, 403),
+        ("/cluster", {b"host": b"10.0.0.7:8790", b"user-agent": b"kube-probe/1.33"}, 403),
+        ("/status", {b"host": b"10.0.0.7:8790"}, 403),
+        ("/status", {b"host": b"10.0.0.7:8790", b"user-agent": b"kube-probe/1.33"}, 200),
+    ],
+)
+async def test_other_machines_need_a_listed_name(path: str, headers: dict, expected: int | None) -> None:
+    check = HostCheck(local=False, listed=["status.example"], ours=["gpu-1"])
+    instead = check.refusal(path, list(headers.items()), is_remote=True)
+    assert (instead and instead.status) == expected
 
 
 async def test_a_configured_name_holds_for_a_local_address_too() -> None:
