@@ -9,11 +9,17 @@ bandwidth. A slower address never completes its connection, so the member does n
 """
 
 import socket
+import sys
+from contextlib import suppress
 from typing import Final
 
+from ringgossip.net.ports import plain_address
 from ringgossip.net.tunnels import interfaces
 
 _ALIKE: Final = 0.02  # seconds by which round trips may differ; it also covers a busy event loop
+# RFC 5014, with the numbers of linux/in6.h
+_IPV6_ADDR_PREFERENCES: Final = 72
+_IPV6_PREFER_SRC_PUBLIC: Final = 2
 
 
 def connect_within(rtt: float, *, host: str, other: str) -> float:
@@ -32,11 +38,15 @@ def _takes_tunnel(host: str) -> bool:
 
 
 def source_towards(target: str) -> str | None:
-    """Return our address on the route to an IP address; None if there is no route."""
+    """Return our lasting address on the route to an IP address; None if there is no route."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in target else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            if sock.family == socket.AF_INET6 and sys.platform == "linux":
+                # Desktops prefer a temporary address, which changes daily and at each boot.
+                with suppress(OSError):  # A sandbox may lack the option.
+                    sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC)
             # Connecting a UDP socket sends nothing; it only selects the source address.
             sock.connect((target, 9))
-            return str(sock.getsockname()[0])
+            return plain_address(sock.getsockname()).host
     except OSError:
         return None

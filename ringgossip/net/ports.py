@@ -1,4 +1,7 @@
-"""Open the sockets that a peer listens on: TCP and UDP at one address and port."""
+"""Open the sockets that a peer listens on: TCP and UDP at one address and port.
+
+`[::]` means all addresses of both IP versions, and `0.0.0.0` those of IPv4.
+"""
 
 import contextlib
 import errno
@@ -55,6 +58,8 @@ def open_tcp(listen: Address, key: str) -> socket.socket:
 
 def open_ports(listen: Address) -> Ports:
     """Bind TCP and UDP; port 0 finds one that is free for both. Raises `OperationFailed`."""
+    if listen.host == "::" and not socket.has_dualstack_ipv6():  # a kernel without IPv6
+        listen = Address("0.0.0.0", listen.port)
     last: OSError | None = None
     for _ in range(_TRIES if listen.port == 0 else 1):
         try:

@@ -21,6 +21,8 @@ from ringgossip.net.thread_pools import Workers
 
 async def connect(address: Address, mss: int = 0) -> socket.socket:
     """Return a socket that is connected to an IP address, or raise `OSError`. `mss` limits its packets."""
+    if address.host == "::":  # a local peer's `address`. Containers often have no `::1`.
+        address = Address("127.0.0.1", address.port)
     sock = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)

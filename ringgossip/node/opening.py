@@ -26,7 +26,7 @@ from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
-from ringgossip.net.ports import Ports, open_tcp
+from ringgossip.net.ports import Ports, open_ports, open_tcp
 from ringgossip.net.thread_pools import Executor, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
@@ -37,7 +37,6 @@ from ringgossip.node.extracting import Extractor
 from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
-from ringgossip.node.ip_versions import open_ports_for, unserved_ipv6
 from ringgossip.node.monitoring.disk_forecast import sample_disk
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.own_address import own_addresses
@@ -143,9 +142,7 @@ async def _opened(
     raise_descriptor_limit()
     credentials = Credentials.load(settings.credentials, extendable=True)
     _check_identity(settings, credentials)
-    ports = ports or open_ports_for(settings)
-    for warning in unserved_ipv6(settings.advertise, ports.address):
-        log.warning("%s", warning.message)
+    ports = ports or open_ports(settings.listen)
     try:
         reports = _StoreReports()
         is_restored = is_from_backup(settings.data)

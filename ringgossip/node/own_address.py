@@ -4,7 +4,7 @@ A peer that listens on all interfaces advertises these, and members try them in 
 
 1. The address by which it reaches its seeds. The others have joined over that network too. With Tailscale or
    another VPN, the default route often leads to none of them.
-2. The source address of its default route.
+2. The source addresses of its default routes, for IPv4 and then for IPv6.
 3. The address by which it reaches any other member.
 
 Once linked, they move to the nearest that answers (`net/nearness.py`).
@@ -103,8 +103,14 @@ def _sources(bound: Address, targets: Iterable[str]) -> list[str]:
     """Return our addresses on the routes to these hosts, if another machine could dial `bound` there."""
     reachable = (host for host in targets if is_literal(host) and (":" in bound.host or ":" not in host))
     found = dict.fromkeys(filter(None, map(source_towards, islice(reachable, _MAX_TARGETS))))
-    # A token of a machine that started without a network has a loopback seed.
-    return [host for host in found if not ipaddress.ip_address(host).is_loopback]
+    return list(filter(_can_be_dialled, found))
+
+
+def _can_be_dialled(host: str) -> bool:
+    ip = ipaddress.ip_address(host)
+    if ip.version == 6 and ip.is_link_local:
+        return False  # Routers announce a default route also where they give out no addresses.
+    return not ip.is_loopback  # A token of a machine that started without a network has a loopback seed.
 
 
 def _is_wildcard(bound: Address) -> bool:
