@@ -62,7 +62,6 @@ CODES: Final = {
     "token_ends": ERROR,
     "plain_text": WARNING,
     "folder_stalled": WARNING,
-    "ipv6_not_served": WARNING,
     "artifacts_lost": WARNING,
     "not_published": WARNING,
     "exclude_has_no_effect": WARNING,

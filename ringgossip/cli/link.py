@@ -31,7 +31,7 @@ def link_command(data: Path | None) -> None:
         )
     with local_client(data) as client:
         listening = Address.parse(client.status()["address"])
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listening.host, listening.host)
+    host = "127.0.0.1" if listening.host in ("0.0.0.0", "::") else listening.host
     try:
         peer = socket.create_connection((host, listening.port), timeout=5)
     except OSError as error:

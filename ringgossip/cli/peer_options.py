@@ -51,9 +51,7 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
             metavar="HOST:PORT,...",
             help="How other machines reach this one. [default: the address of its default route]",
         ),
-        click.option(
-            "--listen", metavar="HOST:PORT", help="The address to listen on. [default: 0.0.0.0:7946]"
-        ),
+        click.option("--listen", metavar="HOST:PORT", help="The address to listen on. [default: [::]:7946]"),
         click.option(
             "--by-node", is_flag=True, help="Deliver to DIR/NODE/NAME, so that equal names do not collide."
         ),

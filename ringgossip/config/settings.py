@@ -679,7 +679,7 @@ class PeerConfig(Policy):
     listen: Address = key(
         address(listens=True),
         "address of TCP and UDP; port 0: any free one",
-        default=Address("0.0.0.0", DEFAULT_PORT),
+        default=Address("::", DEFAULT_PORT),
     )
     advertise: tuple[Address, ...] = key(
         list_of(address(), 16), "addresses advertised to peers, if ports are mapped", default=(), reload=True
@@ -764,7 +764,7 @@ class PeerConfig(Policy):
     )
     status_names: tuple[str, ...] = key(
         list_of(TEXT.then(_host_name)).then(unique),
-        "further host names under which `status` answers",
+        "host names under which other machines get all pages of `status`",
         default=(),
     )
     chunks: Address | None = key(

@@ -106,7 +106,7 @@ class Joining:
         config = (begun or load)()
         if self._needs_other_port is None:
             self._needs_other_port = self._starts and _is_default_port_taken(config)
-        return load(token={"listen": "0.0.0.0:0"}) if self._needs_other_port else config
+        return load(token={"listen": "[::]:0"}) if self._needs_other_port else config
 
     def _require_not_emptied(self, path: Path | None) -> None:
         """Raise `ConfigError` if the file is blank, and was not at an earlier load.

@@ -70,11 +70,12 @@ class TokenKeeper:
         if is_offline and any(seed.endswith(f":{peer.address.port}") for seed in token.seeds):
             return  # The network is not up yet, and the loopback address would help no other machine.
         addresses = tuple(map(str, peer.config.advertise or own_addresses(peer.address)))
-        if not is_copy and not set(addresses) <= set(token.seeds):
+        new = [address for address in addresses if address not in token.seeds]
+        if new and not is_copy:
             # Keep the seeds that the user may have chosen, with an earlier --advertise or with `token`.
             # Seeds are not signed, so this stays the same token.
             kept = () if peer.config.advertise and file.name == JOIN_TOKEN else token.seeds[:_MAX_KEPT_SEEDS]
             token = replace(token, seeds=tuple(dict.fromkeys(kept + addresses)))
             write_atomic(file, f"{token.text()}\n".encode(), PRIVATE)
             advice = "copy it again to the machines that cannot find this one"
-            log.warning("%s has the new address %s: %s", file, addresses[0], advice)
+            log.warning("%s has the new address %s: %s", file, new[0], advice)

@@ -19,7 +19,7 @@ def test_credentials_and_seeds_are_enough(nodes: Any) -> None:
     said = {"RINGGOSSIP_CREDENTIALS": str(nodes.alice), "RINGGOSSIP_SEEDS": "10.0.0.1:7946"}
     config = load_config(None, said)
     assert (config.cluster, config.node, config.data) == ("ringrift", "alice", default_data())
-    assert (config.listen, config.seeds) == (Address("0.0.0.0", 7946), (Address("10.0.0.1", 7946),))
+    assert (config.listen, config.seeds) == (Address("::", 7946), (Address("10.0.0.1", 7946),))
     assert [config.origin(key) for key in ("node", "cluster", "data", "seeds")] == [
         "the certificate",
         "the certificate",

@@ -96,7 +96,7 @@ def test_showing_the_config_binds_no_port(
     monkeypatch.delenv("RINGGOSSIP_LISTEN")
     monkeypatch.setattr("ringgossip.node.joining.open_ports", None)
     config = Joining(token, None, "here", starts=False).load(load_config)
-    assert str(config.listen) == "0.0.0.0:7946"
+    assert str(config.listen) == "[::]:7946"
     said = CliRunner().invoke(app, ["config", "--data", "here", "--json"])
     assert json.loads(said.stdout)["config"]["node"] == config.node
     assert token[20:40] not in said.stdout

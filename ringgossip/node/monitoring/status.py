@@ -29,7 +29,6 @@ from ringgossip.node.event_listeners import EventQueue, Selects
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
-from ringgossip.node.ip_versions import unserved_ipv6
 from ringgossip.node.monitoring.artifact_counts import ArtifactCounts
 from ringgossip.node.monitoring.disk_forecast import DiskForecast, with_disk_advice
 from ringgossip.node.monitoring.file_names import FileNames
@@ -268,7 +267,6 @@ class Monitor:
             *self._collector.problems(),
             *self.stalled_folders.problems(),
             *self._shares.problems(),
-            *unserved_ipv6(self.config.advertise, engine.ports.address),
             *self.lag.problems(),
             *self.gone.problems,
             *self._counts.problems(),
