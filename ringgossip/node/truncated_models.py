@@ -1,18 +1,17 @@
-"""Judge a model that a scan has found by its predecessor, before it is published. `publish` skips this."""
+"""Judge a model or a folder that a scan has found, by its bytes and its predecessor. `publish` skips this."""
 
 import os
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from ringgossip._base.text import command_for, quoted
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.kinds import open_steady
-from ringgossip.content.kinds.end_markers import lacks_end
-from ringgossip.content.kinds.truncation_signs import is_blank, why_truncated
+from ringgossip.content.kinds.formats import judge
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.named_paths import is_pointer_name
 from ringgossip.content.parts import (
@@ -28,11 +27,10 @@ from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.early import is_log
+from ringgossip.folders.sharing.reading import TruncatedSave
 from ringgossip.storage.files.folders import scan
 
-
-class TruncatedSave(ArtifactRefused):
-    """A file or folder looks like the remains of an interrupted save."""
+_BLOCK_BYTES: Final = 1 << 16
 
 
 class Expectation(NamedTuple):
@@ -46,6 +44,7 @@ class Expectation(NamedTuple):
     was_empty_before: bool = False  # An earlier save of its mirror has left such a file empty too.
     may_be_a_marker: bool = True  # Under `as:`, a marker would become a version of the model.
     may_be_overridden: bool = False  # Our version has this file's time. With its content too, it passes.
+    kind: str = "models"
 
 
 class _Contents(NamedTuple):
@@ -136,11 +135,21 @@ def _is_linked_since(top: Path, modified_ns: int) -> bool:
 
 
 def _read(path: Path) -> _Contents:
-    # The store reports a file that is unreadable or changing, and a torn zip.
+    # The store reports a file that is unreadable or changing.
     with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
-        flaw = "is truncated" if lacks_end(file, size, path.suffix) else why_truncated(file, size)
-        return _Contents(not is_blank(file, size), flaw, is_empty=size == 0)
+        if size == 0:
+            return _Contents(has_data=False, is_empty=True)  # Its predecessor decides.
+        return _Contents(not _is_blank(file, size), judge(file, size, path.suffix).flaw)
     return _Contents()
+
+
+def _is_blank(file: BinaryIO, size: int) -> bool:
+    """Return whether a file has only zeros, as it may after a power cut."""
+    for _ in range(0, size, _BLOCK_BYTES):
+        block = file.read(_BLOCK_BYTES)
+        if block != bytes(len(block)):
+            return False
+    return True
 
 
 def _is_zeros(record: Record) -> bool:
@@ -155,7 +164,7 @@ def _is_zeros(record: Record) -> bool:
 
 
 def _truncated(source: Path, expected: Expectation, flaw: str) -> TruncatedSave:
-    command = quoted("ringgossip", "publish", "models", str(source), "--name", expected.name)
+    command = quoted("ringgossip", "publish", expected.kind, str(source), "--name", expected.name)
     remedy = f"if it is whole, run `{command}`"
     if expected.predecessor is not None:
         fetch = command_for("wait", "models", expected.predecessor.name)

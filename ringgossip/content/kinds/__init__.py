@@ -6,6 +6,8 @@ Kinds are defined in `ringgossip/kinds.py`. The module named by a kind's `checks
 A source is inspected once, on the publishing node, as thoroughly as its kind allows. A download was already
 verified chunk by chunk against the signed root, so only its structure is checked. No check unpickles anything
 or uses memory that grows with the file.
+
+Whether a file is whole or truncated, whatever its kind, is decided in `formats.py`.
 """
 
 import os
@@ -13,6 +15,7 @@ import stat
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -30,6 +33,19 @@ from ringgossip.kinds import KINDS
 # the results of the checks would not apply to it.
 
 _BUFFER_BYTES = 8192  # With default buffering, Python makes an extra system call to check for a terminal.
+MAX_READ_BYTES = 1 << 30  # for a format that shows its end only to a reader of the whole file
+
+
+class Verdict(Enum):
+    """What a file's bytes show about its end."""
+
+    WHOLE = auto()
+    TRUNCATED = auto()
+    UNKNOWN = auto()  # Its format is not known, or leaves a doubt. Such a file is sent.
+
+    @staticmethod
+    def whole_if(has_end: bool) -> "Verdict":
+        return Verdict.WHOLE if has_end else Verdict.TRUNCATED
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,74 +1,140 @@
-"""Check that an HDF5, tar, gzip, JSON or msgpack file has its end. In doubt it has."""
+"""Check that an HDF5, Parquet, ONNX, tar, gzip, JSON or msgpack file has its end."""
 
-import gzip
-import re
-import zlib
+import json
+import os
 from contextlib import suppress
 from typing import BinaryIO, Final
 
 import msgpack
+from isal import isal_zlib
 
-_HDF5: Final = b"\x89HDF\r\n\x1a\n"
+from ringgossip.content.kinds import MAX_READ_BYTES, Verdict
+
 # By the superblock's version: where it has the size of an address, its flags, and the end-of-file address.
 _HDF5_FIELDS: Final = {b"\0": (13, 20, 40), b"\1": (13, 20, 44), b"\2": (9, 11, 28), b"\3": (9, 11, 28)}
+_MIN_HDF5_BYTES: Final = 52
+_MIN_PARQUET_BYTES: Final = 12  # the magic number, the footer's length, and the magic number again
+# The fields of ONNX's `ModelProto`: two numbers, and those that begin with their length.
+_ONNX_NUMBERS: Final = (1, 5)
+_ONNX_MESSAGES: Final = (2, 3, 4, 6, 7, 8, 14, 20, 25, 26)
+_ONNX_GRAPH: Final = 7
+_MAX_ONNX_FIELDS: Final = 100_000
 _TAR_BLOCK: Final = 512
-_GZIP: Final = b"\x1f\x8b\x08"
-_JSON_OBJECT: Final = re.compile(rb'\{\s*"')
-_SAMPLE_BYTES: Final = 1 << 16
-_MAX_READ_BYTES: Final = 1 << 30  # gzip and msgpack show their end only to a reader of the whole file.
+_GZIP_WBITS: Final = 31
+_STEP_BYTES: Final = 1 << 16
+_DEFLATED_STEP_BYTES: Final = 1 << 14  # It may inflate a thousandfold.
+_MAX_JSON_LINE_BYTES: Final = 16 << 20
 _MAX_VALUE_BYTES: Final = 128 << 20  # msgpack buffers the value that it skips.
 
 
-def lacks_end(file: BinaryIO, size: int, suffix: str) -> bool:
-    """Return whether a file is truncated. JSON and msgpack have no magic number, so their suffix counts."""
-    file.seek(max(0, size - _TAR_BLOCK))
-    tail = file.read(_TAR_BLOCK)
-    file.seek(0)
-    head = file.read(_SAMPLE_BYTES)
-    file.seek(0)
-    if head.startswith(_HDF5):
-        return _is_truncated_hdf5(head, size)
-    if head[257:263] in (b"ustar\0", b"ustar "):
-        return bool(size % _TAR_BLOCK) or any(tail)
-    if suffix == ".json" and _JSON_OBJECT.match(head):
-        is_log = b"\n{" in head
-        return not is_log and not tail.rstrip(b", \t\r\n").endswith(b"}")
-    if size > _MAX_READ_BYTES:
-        return False
-    if head.startswith(_GZIP):
-        return _is_truncated_gzip(file)
-    return suffix == ".msgpack" and size > 0 and _is_truncated_msgpack(file)
+def _tail(file: BinaryIO, size: int, length: int) -> bytes:
+    file.seek(max(0, size - length))
+    return file.read(length)
 
 
-def _is_truncated_hdf5(head: bytes, size: int) -> bool:
+def check_hdf5(file: BinaryIO, size: int) -> Verdict:
     """A killed writer leaves the end of its last flush in the superblock."""
+    head = file.read(_STEP_BYTES)
+    if len(head) < _MIN_HDF5_BYTES:
+        return Verdict.TRUNCATED
     fields = _HDF5_FIELDS.get(head[8:9])
     if fields is None:
-        return False
+        return Verdict.UNKNOWN
     width_at, flags_at, end_at = fields
-    if len(head) < end_at + 8:
-        return True
-    if head[width_at] != 8:
-        return False
+    # These drivers spread one address space over several files.
+    is_spread = b"NCSAfami" in head or b"NCSAmult" in head
+    if head[width_at] != 8 or is_spread:
+        return Verdict.UNKNOWN
     end = int.from_bytes(head[end_at : end_at + 8], "little")
     is_open = bool(head[flags_at] & 1)
-    return size < end or (is_open and size > end)
+    return Verdict.whole_if(size == end if is_open else size >= end)
 
 
-def _is_truncated_gzip(file: BinaryIO) -> bool:
-    with suppress(gzip.BadGzipFile, zlib.error), gzip.GzipFile(fileobj=file, mode="rb") as content:
+def check_parquet(file: BinaryIO, size: int) -> Verdict:
+    """The footer is written last, and ends with `PARE` if it is encrypted."""
+    return Verdict.whole_if(size >= _MIN_PARQUET_BYTES and _tail(file, size, 4) in (b"PAR1", b"PARE"))
+
+
+def check_onnx(file: BinaryIO, size: int) -> Verdict:
+    """A model is one protobuf message, and its graph is one field with a length."""
+    has_graph = False
+    try:
+        for _ in range(_MAX_ONNX_FIELDS):
+            if file.tell() == size:
+                return Verdict.WHOLE if has_graph else Verdict.UNKNOWN
+            field, wire_type = divmod(_varint(file), 8)
+            if wire_type == 0 and field in _ONNX_NUMBERS:
+                _varint(file)
+            elif wire_type == 2 and field in _ONNX_MESSAGES:
+                length = _varint(file)
+                if file.tell() + length > size:
+                    return Verdict.TRUNCATED
+                file.seek(length, os.SEEK_CUR)
+                has_graph |= field == _ONNX_GRAPH
+            else:
+                break
+    except EOFError:
+        return Verdict.TRUNCATED
+    return Verdict.UNKNOWN
+
+
+def _varint(file: BinaryIO) -> int:
+    value = 0
+    for shift in range(0, 64, 7):
+        byte = file.read(1)
+        if not byte:
+            raise EOFError
+        value |= (byte[0] & 127) << shift
+        if byte[0] < 128:
+            break
+    return value
+
+
+def check_tar(file: BinaryIO, size: int) -> Verdict:
+    """An archive ends with blocks of zeros."""
+    return Verdict.whole_if(size % _TAR_BLOCK == 0 and not any(_tail(file, size, _TAR_BLOCK)))
+
+
+def check_gzip(file: BinaryIO, size: int) -> Verdict:
+    """Only inflating a member shows where it ends. Each `gzip.open` to append adds one."""
+    if size > MAX_READ_BYTES:
+        return Verdict.UNKNOWN
+    inflater = isal_zlib.decompressobj(_GZIP_WBITS)
+    inflated = 0
+    while data := inflater.unused_data or file.read(_DEFLATED_STEP_BYTES):
+        if inflated > MAX_READ_BYTES or (inflater.eof and not data.startswith(b"\x1f")):
+            return Verdict.UNKNOWN  # Padding or a signature may follow the last member.
+        if inflater.eof:
+            inflater = isal_zlib.decompressobj(_GZIP_WBITS)
         try:
-            while content.tell() < _MAX_READ_BYTES and content.read(_SAMPLE_BYTES):
-                pass
-        except EOFError:
-            return True
-    return False
+            inflated += len(inflater.decompress(data))
+        except isal_zlib.error:  # type: ignore[misc]  # Its stub declares an instance.
+            return Verdict.UNKNOWN
+    return Verdict.whole_if(inflater.eof)
 
 
-def _is_truncated_msgpack(file: BinaryIO) -> bool:
-    with suppress(msgpack.UnpackException, ValueError):
-        try:
-            msgpack.Unpacker(file, max_buffer_size=_MAX_VALUE_BYTES).skip()
-        except msgpack.OutOfData:
-            return True
-    return False
+def check_json(file: BinaryIO, size: int) -> Verdict:
+    """An object ends with a brace. So do the objects inside it, so that shows nothing."""
+    if _tail(file, size, _STEP_BYTES).rstrip(b", \t\r\n").endswith(b"}"):
+        return Verdict.UNKNOWN
+    file.seek(0)
+    head = file.read(min(size, _MAX_JSON_LINE_BYTES))
+    if b"\n{" in head:
+        return Verdict.UNKNOWN  # JSON Lines, which are sent while they grow
+    with suppress(ValueError, RecursionError):
+        json.JSONDecoder().raw_decode(head[:_STEP_BYTES].decode("latin-1"))
+        return Verdict.UNKNOWN  # Something follows the object, such as a comment.
+    return Verdict.TRUNCATED
+
+
+def check_msgpack(file: BinaryIO, size: int) -> Verdict:
+    """Only the first value counts, so that a log of values is sent while it grows."""
+    if size > MAX_READ_BYTES:
+        return Verdict.UNKNOWN
+    try:
+        msgpack.Unpacker(file, read_size=_STEP_BYTES, max_buffer_size=_MAX_VALUE_BYTES).skip()
+    except msgpack.OutOfData:
+        return Verdict.TRUNCATED
+    except (msgpack.UnpackException, ValueError):
+        return Verdict.UNKNOWN
+    return Verdict.WHOLE

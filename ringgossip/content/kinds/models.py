@@ -1,15 +1,16 @@
 """Check that a checkpoint is complete.
 
-`torch.save` writes a zip, whose directory and CRCs are checked. A `.safetensors` file must have the size that
-its header states. Other files, such as the `.pth` and `.pt` of old torch versions, are accepted unchecked
-with a warning. Nothing is ever unpickled.
+A zip, as `torch.save` writes it, must have its directory and match its CRCs. A safetensors file must have the
+size that its header states. Any other file is accepted, with a warning unless it is known to be whole:
+`publish` is how the user overrides the verdict of `formats.py`. Nothing is ever unpickled.
 """
 
-import re
 from pathlib import Path
 from typing import BinaryIO
 
-from ringgossip.content.kinds import Inspection, open_steady
+from ringgossip.content.kinds import Inspection, Verdict, open_steady
+from ringgossip.content.kinds.formats import HEAD_BYTES, SAFETENSORS, format_of, judge
+from ringgossip.content.kinds.safetensors import stated_size
 from ringgossip.content.kinds.zips import check_members, is_concatenation, read_directory
 from ringgossip.errors import ArtifactRefused
 
@@ -27,6 +28,8 @@ _NEVER_EMPTY = (
     ".tar",
     ".h5",
     ".distcp",
+    ".gguf",
+    ".onnx",
 )
 
 
@@ -43,17 +46,22 @@ def inspect_source(path: Path) -> Inspection:
     with open_steady(path) as (file, size):
         if size == 0 and has_checkpoint_suffix(path.name):
             raise ArtifactRefused(f"{path} is empty: publish it when it is written")
-        head = file.read(9)
+        head = file.read(HEAD_BYTES)
         try:
             if head.startswith(_ZIP) and is_concatenation(file, size):
                 return Inspection(warnings=(f"{path.name} is a row of zips: their contents are unchecked",))
             if head.startswith(_ZIP):
                 return Inspection(warnings=_check_zip(file, size, path.name, from_torch=True))
-            if looks_like_safetensors(head):
-                check_size(file, size)
+            if format_of(head, path.suffix) is SAFETENSORS:
+                _check_size(file, size)
                 return Inspection()
         except ArtifactRefused as refusal:
             raise ArtifactRefused(f"{path} is not a complete checkpoint: {refusal}") from None
+        verdict, flaw = judge(file, size, path.suffix)
+    if verdict is Verdict.WHOLE:
+        return Inspection()
+    if verdict is Verdict.TRUNCATED:
+        return Inspection(warnings=(f"{path.name} {flaw}: accepted as it is",))
     expected = "safetensors file" if path.suffix == ".safetensors" else "zip"
     return Inspection(warnings=(f"{path.name} is not a {expected}: accepted unchecked, it may be torn",))
 
@@ -73,11 +81,11 @@ def check_arrival(path: Path) -> str | None:
     """Return why a downloaded model is incomplete, or None. Checks only the structure, not the CRCs."""
     try:
         with open_steady(path) as (file, size):
-            head = file.read(9)
+            head = file.read(HEAD_BYTES)
             if head.startswith(_ZIP) and not is_concatenation(file, size):
                 read_directory(file, size)
-            elif looks_like_safetensors(head):
-                check_size(file, size)
+            elif format_of(head, path.suffix) is SAFETENSORS:
+                _check_size(file, size)
     except ArtifactRefused as refusal:
         return str(refusal)
     return None
@@ -96,30 +104,7 @@ def _check_zip(file: BinaryIO, size: int, name: str, *, from_torch: bool) -> tup
     return warnings
 
 
-# --- safetensors ----------------------------------------------------------------------------------
-#
-# A file is 8 bytes with the header's length, the header in JSON, and the tensors.
-# There are no checksums. Source: the format's description in its README.
-
-MAX_HEADER_BYTES = 100_000_000  # the format's own limit
-
-# Matches the end offset of each tensor in the header; parsing the JSON would take many times the memory. It
-# cannot match inside a string, such as a value of `__metadata__`, because quotes are escaped there.
-_END_OF_TENSOR = re.compile(rb'"data_offsets"\s*:\s*\[\s*[0-9]{1,20}\s*,\s*([0-9]{1,20})\s*\]')
-
-
-def looks_like_safetensors(head: bytes) -> bool:
-    """Return whether `head`, the first 9 or more bytes of a file, looks like safetensors."""
-    return int.from_bytes(head[:8], "little") <= MAX_HEADER_BYTES and head[8:9] == b"{"
-
-
-def check_size(file: BinaryIO, size: int) -> None:
-    """Raise `ArtifactRefused` unless `size`, in bytes, is what the header of `file` needs."""
-    file.seek(0)
-    length = int.from_bytes(file.read(8), "little")
-    header = file.read(length)
-    if len(header) < length:
-        raise ArtifactRefused("its header is truncated")
-    needed = 8 + length + max((int(end[1]) for end in _END_OF_TENSOR.finditer(header)), default=0)
+def _check_size(file: BinaryIO, size: int) -> None:
+    needed = stated_size(file)
     if size != needed:
         raise ArtifactRefused(f"it has {size} bytes, its header needs {needed}")

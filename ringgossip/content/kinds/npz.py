@@ -11,7 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
-from ringgossip.content.kinds import Inspection, open_steady
+from ringgossip.content.kinds import MAX_READ_BYTES, Inspection, Verdict, open_steady, zips
 from ringgossip.content.kinds.pickles import STOP, has_end
 from ringgossip.content.kinds.zips import (
     DEFLATED,
@@ -30,6 +30,7 @@ MAX_DEPTH = 8
 # Array headers checked after a download. A few are enough, because every chunk is already verified.
 ARRIVAL_HEADERS = 64
 
+_MAX_HEAD_BYTES = MAX_HEADER_BYTES + 12
 _PICKLED = "holds pickled objects: not opened, size unchecked"
 _TYPE = re.compile(r"[<>|=]?([?bBhHiIlLqQefdgFDGSaUVOmMcu])([0-9]{0,9})(\[[^\]]{0,16}\])?\Z", re.ASCII)
 _LONG = re.compile(r"(?<=[0-9])L(?=\s*[,)])")
@@ -62,6 +63,35 @@ def check_arrival(path: Path) -> str | None:
     except ArtifactRefused as refusal:
         return str(refusal)
     return None
+
+
+def check_array(file: BinaryIO, size: int) -> Verdict:
+    """Check a `.npy` file. Another array may follow, as after two `numpy.save` to one file."""
+    head = file.read(_MAX_HEAD_BYTES)
+    try:
+        needed, note = needed_bytes(head)
+    except ArtifactRefused:
+        return Verdict.UNKNOWN if b"\n" in head[10:] else Verdict.TRUNCATED  # A newline ends the header.
+    if note != _PICKLED:
+        return Verdict.UNKNOWN if note and size >= needed else Verdict.whole_if(size >= needed)
+    file.seek(needed)
+    if has_end(file, size):
+        return Verdict.WHOLE
+    return Verdict.UNKNOWN if size > MAX_READ_BYTES else Verdict.whole_if(_has_next_array(file, needed))
+
+
+def check_archive(file: BinaryIO, size: int) -> Verdict:
+    """Check a zip of arrays. After Ctrl-C, numpy closes it properly, with a part of the last array."""
+    try:
+        last = max(read_directory(file, size), key=lambda member: member.data_offset, default=None)
+        if last is None or not last.readable:
+            return Verdict.UNKNOWN
+        needed, note = needed_bytes(read_head(file, last, _MAX_HEAD_BYTES))
+        if note == _PICKLED and last.size <= MAX_READ_BYTES:
+            return Verdict.whole_if(_has_all_objects(file, last, needed))
+        return Verdict.whole_if(last.size >= needed)
+    except ArtifactRefused:
+        return zips.check(file, size)
 
 
 def needed_bytes(head: bytes) -> tuple[int, str]:
@@ -99,13 +129,11 @@ def _objects_at(head: bytes) -> int | None:
     return offset if note == _PICKLED else None
 
 
-def has_truncated_objects(file: BinaryIO, size: int) -> bool:
-    """Return whether a file is a truncated `.npy` array of objects, whose header states no size."""
-    file.seek(0)
-    if (offset := _objects_at(file.read(MAX_HEADER_BYTES + 12))) is None:
-        return False
-    file.seek(offset)
-    return not has_end(file, size) and not _has_next_array(file, offset)
+def _has_all_objects(file: BinaryIO, member: ZipMember, offset: int) -> bool:
+    """Return whether the pickle at `offset` of a member has its end."""
+    with open_member(file, member) as array:
+        array.seek(offset)
+        return has_end(array, member.size)
 
 
 def _has_next_array(file: BinaryIO, offset: int) -> bool:
@@ -126,11 +154,9 @@ def _check_objects(file: BinaryIO, members: list[ZipMember]) -> None:
         inflated += member.size if member.method == DEFLATED else 0
         if not member.readable or (member.method == DEFLATED and inflated > MAX_INFLATED_BYTES):
             continue  # `check_members` warns of it.
-        if (offset := _objects_at(read_head(file, member, MAX_HEADER_BYTES + 12))) is not None:
-            with open_member(file, member) as array:
-                array.seek(offset)
-                if not has_end(array, member.size):
-                    raise ArtifactRefused(f"array {member.name[:80]!r}: its pickled objects are truncated")
+        offset = _objects_at(read_head(file, member, _MAX_HEAD_BYTES))
+        if offset is not None and not _has_all_objects(file, member, offset):
+            raise ArtifactRefused(f"array {member.name[:80]!r}: its pickled objects are truncated")
 
 
 @lru_cache(maxsize=64)  # the arrays in one file usually share a few distinct headers
@@ -171,7 +197,7 @@ def _check_arrays(file: BinaryIO, members: list[ZipMember], limit: int) -> list[
             warnings.append(f"member {member.name[:80]!r} is not an array")
             continue
         try:
-            needed, note = needed_bytes(read_head(file, member, MAX_HEADER_BYTES + 12))
+            needed, note = needed_bytes(read_head(file, member, _MAX_HEAD_BYTES))
             if member.size < needed or (member.size > needed and not note):
                 raise ArtifactRefused(f"it has {member.size} bytes, its header needs {needed}")
         except ArtifactRefused as refusal:

@@ -13,7 +13,7 @@ import io
 import os
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +23,7 @@ from typing import Any, BinaryIO
 from isal import igzip_lib, isal_zlib
 
 from ringgossip._base.cores import usable_cores
+from ringgossip.content.kinds import Verdict
 from ringgossip.errors import ArtifactRefused
 
 MAX_DIRECTORY_BYTES = 32 << 20
@@ -43,6 +44,8 @@ _LOCAL = struct.Struct("<4s5H3L2H")
 _TRAILER64 = _END64.size + _LOCATOR.size + _END.size
 _MAX_ARCHIVES = 1_000_000
 
+_ReadAt = Callable[[int, int], bytes]  # (length, offset), as for `os.pread`
+
 
 @dataclass(slots=True)
 class ZipMember:
@@ -60,6 +63,20 @@ class ZipMember:
     def readable(self) -> bool:
         """Whether the member is unencrypted and uses a compression method that we support."""
         return not self.encrypted and self.method in (STORED, DEFLATED)
+
+
+def check(file: BinaryIO, size: int) -> Verdict:
+    """Look only for the end record: the directory of a data set may have millions of members."""
+    for at, _, is_last in _end_records(file, size):
+        end = at + _END.size
+        is_own = _length_of_archive(file, end) == end  # Otherwise it may end a member that is a zip too.
+        if is_last:
+            return Verdict.WHOLE if is_own else Verdict.UNKNOWN
+        if is_own:
+            # A signature may follow an archive. In a shard of torch.distributed.checkpoint, another one does.
+            file.seek(end)
+            return Verdict.TRUNCATED if file.read(2) == b"PK" else Verdict.UNKNOWN
+    return Verdict.TRUNCATED
 
 
 def read_directory(file: BinaryIO, size: int) -> list[ZipMember]:
@@ -98,19 +115,19 @@ def read_head(file: BinaryIO, member: ZipMember, length: int) -> bytes:
         raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
 
 
-def _stored_pieces(fd: int, member: ZipMember, step: int) -> Iterator[bytes]:
+def _stored_pieces(read_at: _ReadAt, member: ZipMember, step: int) -> Iterator[bytes]:
     offset, end = member.data_offset, member.data_offset + member.stored_size
     while offset < end:
-        if not (piece := os.pread(fd, min(step, end - offset), offset)):
+        if not (piece := read_at(min(step, end - offset), offset)):
             raise ArtifactRefused(f"member {member.name!r} is truncated")
         offset += len(piece)
         yield piece
 
 
-def _inflated_pieces(fd: int, member: ZipMember) -> Iterator[bytes]:
+def _inflated_pieces(read_at: _ReadAt, member: ZipMember) -> Iterator[bytes]:
     inflater = igzip_lib.IgzipDecompressor(igzip_lib.DECOMP_DEFLATE)
     try:
-        for piece in _stored_pieces(fd, member, _DEFLATED_STEP):
+        for piece in _stored_pieces(read_at, member, _DEFLATED_STEP):
             yield inflater.decompress(piece, STEP_BYTES)
             while not (inflater.eof or inflater.needs_input):
                 yield inflater.decompress(b"", STEP_BYTES)
@@ -124,9 +141,9 @@ def _inflated_pieces(fd: int, member: ZipMember) -> Iterator[bytes]:
         raise ArtifactRefused(f"member {member.name!r} is truncated")
 
 
-def _pieces(fd: int, member: ZipMember) -> Iterator[bytes]:
+def _pieces(read_at: _ReadAt, member: ZipMember) -> Iterator[bytes]:
     is_deflated = member.method == DEFLATED
-    return _inflated_pieces(fd, member) if is_deflated else _stored_pieces(fd, member, STEP_BYTES)
+    return _inflated_pieces(read_at, member) if is_deflated else _stored_pieces(read_at, member, STEP_BYTES)
 
 
 class _MemberReader(io.RawIOBase):
@@ -160,13 +177,18 @@ class _MemberReader(io.RawIOBase):
 
 def open_member(file: BinaryIO, member: ZipMember) -> BinaryIO:
     """Return a member's content as a file that seeks only forward. Reads raise `ArtifactRefused`."""
-    return io.BufferedReader(_MemberReader(_pieces(file.fileno(), member)))
+
+    def read_at(length: int, offset: int) -> bytes:
+        file.seek(offset)
+        return file.read(length)
+
+    return io.BufferedReader(_MemberReader(_pieces(read_at, member)))
 
 
 def check_crc(fd: int, member: ZipMember) -> None:
     """Read `member` in steps of 1 MiB; raise `ArtifactRefused` unless its size and CRC match."""
     produced = crc = 0
-    for piece in _pieces(fd, member):
+    for piece in _pieces(partial(os.pread, fd), member):
         crc, produced = isal_zlib.crc32(piece, crc), produced + len(piece)
         if produced > member.size:
             break
@@ -179,16 +201,16 @@ def check_crc(fd: int, member: ZipMember) -> None:
 def _check_crcs(fd: int, members: list[ZipMember]) -> None:
     """Inflate large members side by side. One deflate stream cannot be split, so each takes one core."""
     with ThreadPoolExecutor(min(_MAX_THREADS, usable_cores()), "ringgossip-inflate") as pool:
-        checks = []
+        jobs = []
         for member in members:
-            check = partial(check_crc, fd, member)
+            job = partial(check_crc, fd, member)
             if member.method == DEFLATED and member.size > _LARGE_BYTES:
                 with suppress(RuntimeError):  # If no thread can be started, this one does it.
-                    check = partial(pool.submit(check).result)
-            checks.append(check)
+                    job = partial(pool.submit(job).result)
+            jobs.append(job)
         try:
-            for check in checks:
-                check()
+            for job in jobs:
+                job()
         finally:
             pool.shutdown(cancel_futures=True)
 
@@ -242,23 +264,26 @@ def _length_of_archive(file: BinaryIO, end: int) -> int | None:
     return int(offset + length + _TRAILER64)
 
 
-def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:
-    """Return the declared member count, and the central directory's length and offset."""
+def _end_records(file: BinaryIO, size: int) -> Iterator[tuple[int, tuple[Any, ...], bool]]:
+    """Yield what looks like an end record, from the back: its offset, its fields, and whether it is last."""
     tail_start = max(0, size - _END.size - 65535)
     file.seek(tail_start)
     tail = file.read(size - tail_start)
-    at = len(tail) - _END.size
-    while at >= 0:
-        at = tail.rfind(b"PK\x05\x06", 0, at + 4)
+    padding_at = len(tail.rstrip(b"\0"))
+    at = len(tail) - _END.size + 1
+    while at > 0 and (at := tail.rfind(b"PK\x05\x06", 0, at + 3)) >= 0:
+        fields = _END.unpack_from(tail, at)
         # Only the archive comment may follow the end record, plus zero padding from a pipe or disk. This
         # rules out a signature inside the comment.
-        if at >= 0 and len(tail.rstrip(b"\0")) <= at + _END.size + _END.unpack_from(tail, at)[7] <= len(tail):
-            break
-        at -= 1
-    if at < 0:
+        yield tail_start + at, fields, padding_at <= at + _END.size + fields[7] <= len(tail)
+
+
+def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:
+    """Return the declared member count, and the central directory's length and offset."""
+    last = next(((at, fields) for at, fields, is_last in _end_records(file, size) if is_last), None)
+    if last is None:
         raise ArtifactRefused("the zip has no end: it is truncated or still being written")
-    _, disk, directory_disk, here, count, length, start, _ = _END.unpack_from(tail, at)
-    end = tail_start + at
+    end, (_, disk, directory_disk, here, count, length, start, _) = last
     wide = _read_end64(file, end)
     if wide:
         end, disk, directory_disk, here, count, length, start = wide

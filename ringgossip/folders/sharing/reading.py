@@ -28,6 +28,7 @@ class Reading(NamedTuple):
     as_far_as_written: bool = False
     link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.
     in_batch: bool = False  # The caller syncs the snapshots of several growing files to disk together.
+    whole_only: bool = False  # Refuse a growing file whose format shows that it is truncated.
 
 
 AS_IT_IS: Final = Reading()
@@ -44,6 +45,12 @@ class Evidence(Enum):
 
 class Unfinished(ArtifactRefused):
     """A file that is not just being appended to may be in the middle of a save."""
+
+    seconds = 0.0  # how long it took to find that out
+
+
+class TruncatedSave(ArtifactRefused):
+    """A file or folder looks like the remains of an interrupted save."""
 
 
 class PassNotDue(SnapshotPostponed):

@@ -29,10 +29,11 @@ from ringgossip.errors import (
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.folders.sharing.pacing import SnapshotPacer
-from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading, Unfinished
+from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading, TruncatedSave, Unfinished
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import assign_target
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -41,7 +42,7 @@ from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.stray_wals import StrayWals
-from ringgossip.node.truncated_models import Expectation, TruncatedSave
+from ringgossip.node.truncated_models import Expectation
 from ringgossip.storage.snapshots.helper import PassVoided
 
 _RETRY_SECONDS = 5.0
@@ -179,7 +180,9 @@ class Attempts:
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
-            reading=seen.reading._replace(link_to=link_to, in_batch=in_batch),
+            reading=seen.reading._replace(
+                link_to=link_to, in_batch=in_batch, whole_only=is_named_kind(share.kind)
+            ),
             expected=self._expectation(name, signature),
             earlier=earlier,
             left_at=seen.left_at,
@@ -188,11 +191,15 @@ class Attempts:
         )
 
     def _expectation(self, name: str, signature: Signature) -> Expectation | None:
-        """Return what a model is judged by; None for other kinds."""
+        """Return what a model or a folder of arrays is judged by; None for anything else."""
         share = self.share
-        if share.kind != "models" or self.records is None:
+        if share.kind not in ("models", "npz") or self.records is None:
             return None
         artifact = share.name_of(name)
+        may_be_overridden = self.records.has_version_of(artifact, self.scanner.modified(name, signature))
+        if share.kind == "npz":
+            folder = Expectation(artifact, None, False, may_be_overridden=may_be_overridden, kind=share.kind)
+            return folder if name.endswith("/") else None  # The store checks all of a single npz.
         is_checkpoint = share.mirror or last_file(name) is not None
         return Expectation(
             name=artifact,
@@ -202,7 +209,7 @@ class Attempts:
             is_next_run=self.records.is_from_elsewhere(artifact),
             was_empty_before=share.sends_saves and self.settling.was_empty_before(name),
             may_be_a_marker=not share.as_,
-            may_be_overridden=self.records.has_version_of(artifact, self.scanner.modified(name, signature)),
+            may_be_overridden=may_be_overridden,
         )
 
     def _skip_superseded(self, name: str, signature: Signature) -> bool:
@@ -283,6 +290,8 @@ class Attempts:
             outcome, Unfinished | IsSecret
         )
         seen.is_original &= not (seen.failed_check or isinstance(outcome, OnlyACopy))
+        if seen.is_truncated and kind.appends:
+            seen.failed_check = False  # The files of a data set are of use singly, so it holds back no other.
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         try:
             if isinstance(outcome, Exception):
@@ -325,8 +334,10 @@ class Attempts:
             self.settling.refused.pop(name, None)
         except PeerGone:
             return
-        except Unfinished:
+        except Unfinished as error:
             seen.rewritten_at, seen.evidence = min(seen.rewritten_at, started), Evidence.HASHES
+            if error.seconds:  # A growing gzip file is inflated anew in each attempt.
+                seen.not_before = trio.current_time() + error.seconds / _MAX_SNAPSHOT_DUTY
         except SnapshotPostponed as error:
             self.emit(SnapshotDeferred(str(self.share.folder / name), str(error)))
             now = trio.current_time()

@@ -6,26 +6,23 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.kinds import open_steady
-from ringgossip.content.kinds.models import check_size, looks_like_safetensors
-from ringgossip.content.kinds.truncation_signs import why_truncated
+from ringgossip.content.kinds import Verdict, open_steady
+from ringgossip.content.kinds.formats import HEAD_BYTES, SAFETENSORS, format_of, judge
 from ringgossip.content.kinds.zips import read_directory
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.early import Completeness
 
 DATABASES: Final = (".db", ".sqlite", ".sqlite3")
-# Of zip, HDF5, NumPy and pickle.
-_MAGIC: Final = (b"PK\x03\x04", b"\x89HDF", b"\x93NUMPY", b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 
 
 def has_checkpoint_format(path: Path) -> bool:
-    """Return whether a file, which may be growing, begins like one that can be checked. Blocks."""
+    """Return whether a file, which may be growing, begins like a checkpoint. Blocks."""
     with (
         suppress(OSError),
         os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file,
     ):
-        head = file.read(9)
-        return head.startswith(_MAGIC) or looks_like_safetensors(head)
+        found = format_of(file.read(HEAD_BYTES), path.suffix)
+        return found is not None and found.is_checkpoint
     return False
 
 
@@ -35,7 +32,7 @@ def read_form(path: Path, signature: Signature) -> Completeness:
         with open_steady(path) as (file, size):
             if Signature.of(os.fstat(file.fileno())) != signature:
                 return Completeness.UNVERIFIED
-            form = _form_of(file, size)
+            form = _form_of(file, size, path.suffix)
             # A program may preallocate a file, and fill in the tensors later.
             has_holes = os.lseek(file.fileno(), 0, os.SEEK_HOLE) < size
             return Completeness.UNVERIFIED if has_holes else form
@@ -43,12 +40,12 @@ def read_form(path: Path, signature: Signature) -> Completeness:
         return Completeness.UNVERIFIED
 
 
-def _form_of(file: BinaryIO, size: int) -> Completeness:
-    if looks_like_safetensors(file.read(9)):
-        check_size(file, size)
-        return Completeness.SEALED
-    members = read_directory(file, size)
-    if not members or why_truncated(file, size):
+def _form_of(file: BinaryIO, size: int, suffix: str) -> Completeness:
+    if judge(file, size, suffix).verdict is not Verdict.WHOLE:
         return Completeness.UNVERIFIED
+    file.seek(0)
+    if format_of(file.read(HEAD_BYTES), suffix) is SAFETENSORS:
+        return Completeness.SEALED
+    members = read_directory(file, size)  # This refuses all other formats.
     has_pickle = any(member.name.endswith("/data.pkl") for member in members)
     return Completeness.SEALED if has_pickle else Completeness.EXTENSIBLE

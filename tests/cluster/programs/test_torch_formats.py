@@ -50,7 +50,7 @@ def saved(torch: Any, way: str, path: Path) -> Path:
         ("torchscript", ""),
         ("no_crc32", "13 of its 13 members have no checksum"),
         ("skip_data", "1 of its 7 members have no checksum"),
-        ("legacy", "is not a zip"),
+        ("legacy", ""),
     ],
 )
 def test_what_torch_saves_is_accepted(torch: Any, tmp_path: Path, way: str, said: str) -> None:

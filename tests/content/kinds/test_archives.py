@@ -15,8 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.kinds import models, npz, truncation_signs, zips
+from ringgossip.content.kinds import models, npz, zips
 from ringgossip.errors import ArtifactRefused
+from tests.helpers.formats import is_truncated
 
 
 @pytest.fixture
@@ -96,13 +97,13 @@ def test_npy_may_have_another_array_after_its_objects(protocol: int, rows: int) 
     file = io.BytesIO()
     file.write(array_of_objects(protocol, rows))
     np.save(file, np.zeros(100))
-    assert not truncation_signs.why_truncated(io.BytesIO(file.getvalue()), file.tell())
+    assert not is_truncated(file.getvalue())
 
 
 def test_long_npy_without_frames_is_judged_by_its_last_byte() -> None:
     whole = array_of_objects(3, 120_000)
-    assert not truncation_signs.why_truncated(io.BytesIO(whole), len(whole))
-    assert "without its end" in truncation_signs.why_truncated(io.BytesIO(whole[:-1]), len(whole) - 1)
+    assert not is_truncated(whole)
+    assert is_truncated(whole[:-1])
 
 
 def test_a_table_with_a_thousand_columns_is_accepted_and_its_long_header_told(tmp_path: Path) -> None:

@@ -36,8 +36,8 @@ def test_a_file_without_tensors_is_whole(tmp_path: Path) -> None:
     [
         (lambda whole: whole[:-1], "its header needs"),
         (lambda whole: whole + b"0", "its header needs"),
-        (lambda whole: whole[:100], "its header is truncated"),
-        (lambda whole: whole[:9], "its header is truncated"),
+        (lambda whole: whole[:100], "its header needs"),
+        (lambda whole: whole[:9], "its header needs"),
     ],
 )
 def test_a_file_of_another_size_is_refused(tmp_path: Path, change, reason: str) -> None:
@@ -46,6 +46,13 @@ def test_a_file_of_another_size_is_refused(tmp_path: Path, change, reason: str) 
     with pytest.raises(ArtifactRefused, match=f"not a complete checkpoint: .*{reason}"):
         models.inspect_source(path)
     assert reason in str(models.check_arrival(path))
+
+
+def test_tensorflow_shard_whose_ninth_byte_is_a_brace_is_accepted(tmp_path: Path) -> None:
+    path = tmp_path / "model.ckpt-1000.data-00000-of-00001"
+    path.write_bytes((1000).to_bytes(8, "little") + b'{"' + np.arange(1000.0).tobytes())
+    models.inspect_source(path)
+    assert models.check_arrival(path) is None
 
 
 def test_the_name_alone_makes_no_safetensors_file(tmp_path: Path) -> None:
