@@ -104,7 +104,6 @@ CODES: Final = {
     "holders_awaited": NOTE,
     "keep_reached": NOTE,
     "growing_files_kept": NOTE,
-    "checkpoint_in_named_folder": NOTE,
     "name_not_started": NOTE,
     "games_hidden": NOTE,
     "disk_busy": NOTE,

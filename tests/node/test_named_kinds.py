@@ -43,7 +43,7 @@ async def test_files_reach_only_the_folders_and_members_with_their_name(start, a
     assert not c.peer.artifacts() and not list(c.data.glob("replicas/*/*"))
     for machine in (a, b, c):
         assert machine.peer.status()["status"] == "healthy"
-        assert not {"name_unused_elsewhere", "checkpoint_in_named_folder"} & problems(machine).keys()
+        assert "name_unused_elsewhere" not in problems(machine)
 
 
 @on(a=TRAINER, b=WORKER)
@@ -116,14 +116,6 @@ async def test_status_warns_of_a_name_that_no_other_member_uses(start, a, b):
     assert "delivers rollouts; they use dataset and rollout" in problems(a)["name_unused_elsewhere"]
     assert "delivers rollout; they use dataset and rollouts" in problems(b)["name_unused_elsewhere"]
     assert a.peer.status()["status"] == "healthy"
-
-
-@on(a=TRAINER, b=WORKER)
-async def test_checkpoint_gets_a_note_on_its_author(start, a, b):
-    write(a, "dataset/model.safetensors")
-    await has(b, "dataset/model.safetensors")
-    assert "`models`" in str(a.peer.status()["problems"]) and "checkpoint_in_named_folder" in problems(a)
-    assert "checkpoint_in_named_folder" not in problems(b)
 
 
 @on(a=TRAINER)

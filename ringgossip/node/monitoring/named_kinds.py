@@ -5,22 +5,17 @@ arrives. Only the members that use a name hold its files.
 """
 
 from collections import Counter
-from typing import Final
 
 import trio
 
-from ringgossip._base.passes import Survey
 from ringgossip._base.text import count_text, names_text, quoted
 from ringgossip.config import PeerConfig
-from ringgossip.content.record import Record
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import is_named_kind
 from ringgossip.node.engine import Engine
 from ringgossip.node.unindexed import held_without_name
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.membership.node_metadata import kinds_of
-
-_CHECKPOINT_SUFFIXES: Final = (".pt", ".pth", ".ckpt", ".safetensors")
 
 
 def unused_elsewhere(named: tuple[str, ...], others: list[Member]) -> list[Problem]:
@@ -42,13 +37,6 @@ def unused_elsewhere(named: tuple[str, ...], others: list[Member]) -> list[Probl
     ]
 
 
-def _checkpoint_note(checkpoint: Record) -> Problem:
-    text = f"{checkpoint.key.text} looks like a checkpoint, but is sent like any file, even half-written"
-    return problem(
-        "checkpoint_in_named_folder", text, "as `models`, it would be checked, and sent only when whole"
-    )
-
-
 def _unnamed_note(held: Counter[str], config: PeerConfig) -> Problem:
     kinds = sorted(held)
     text = (
@@ -68,11 +56,10 @@ class NamedKinds:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._query = engine.core.query
-        self._checkpoint = Survey[Record | None]()
         self._held_without_name = Counter(record.kind for record in held_without_name(engine))
 
     def problems(self) -> list[Problem]:
-        """Return the warning and the notes."""
+        """Return the warning and the note."""
         found = []
         if self._held_without_name:
             found.append(_unnamed_note(self._held_without_name, self._engine.config))
@@ -81,14 +68,4 @@ class NamedKinds:
         now = trio.current_time()
         others = [member for member in self._query.recent_members(now) if member.peer != self._engine.core.me]
         found += unused_elsewhere(self._engine.named_kinds, others)
-        checkpoint = self._checkpoint.get(self._own_checkpoint, count=self._query.catalog_size(), now=now)
-        if checkpoint is not None:
-            found.append(_checkpoint_note(checkpoint))
         return found
-
-    def _own_checkpoint(self) -> Record | None:
-        for kind in self._engine.named_kinds:
-            for record in self._query.listed(kind):
-                if record.origin == self._engine.core.name and record.name.endswith(_CHECKPOINT_SUFFIXES):
-                    return record
-        return None
