@@ -140,6 +140,7 @@ install_releases() {  # for the tests beside their peers
     released RINGGOSSIP_RELEASED_0_9 0.9.0 03ae919
     released RINGGOSSIP_RELEASED_0_10 0.10.0 bfca2c2
     released RINGGOSSIP_RELEASED_0_11 0.11.0 14f81a44
+    released RINGGOSSIP_RELEASED_0_12 0.12.0 cbca49a6
 }
 
 other_python() {  # other_python VERSION: that of conda-forge also has a current SQLite

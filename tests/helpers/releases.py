@@ -21,9 +21,10 @@ VARIABLES = {
     "0.9.0": "RINGGOSSIP_RELEASED_0_9",
     "0.10.0": "RINGGOSSIP_RELEASED_0_10",
     "0.11.0": "RINGGOSSIP_RELEASED_0_11",
+    "0.12.0": "RINGGOSSIP_RELEASED_0_12",
 }
 # Only their peers share a cluster with ours.
-ADMITTED = ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"]
+ADMITTED = ["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"]
 NEWEST = ADMITTED[-1]
 
 
