@@ -11,28 +11,29 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta, timezone
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
 
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused, part_bytes
 from ringgossip.bucket.layout import RecordObject
 from ringgossip.config.proxy import is_socks
 
+if TYPE_CHECKING:
+    from ringgossip.bucket.s3_multipart import MultipartUploader
+
 NO_KEYS: Final = (
     "this node has no keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, write ~/.aws/credentials, "
     "or set `credentials: instance`"
 )
+_NO_CLIENT: Final = "its client is not installed: run pip install '.[bucket]' in a checkout of ringgossip"
 
 _SMALL_BYTES: Final = 256 * 1024
 _SMALL_TIMEOUT: Final = 30.0  # seconds for a whole request with a small body
-_LARGE_TIMEOUT: Final = 900.0  # enough for `_PARTS_AT_ONCE` parts of 8 MiB at 40 kB/s
+_LARGE_TIMEOUT: Final = 900.0  # enough for four requests of 8 MiB at 40 kB/s
 _SILENCE: Final = 60.0  # seconds without a byte until a download fails
-_PARTS_AT_ONCE: Final = 4
 _RETRIES: Final = 2  # The core retries a failed job with backoff.
-# obstore cannot resume an upload, so each part is retried for this many seconds. A retry is not signed again,
-# and S3 accepts a signature for 15 minutes.
-_PART_RETRY_SECONDS: Final = 720.0
-_PART_BACKOFF: Final = {"init_backoff": timedelta(seconds=0.5), "max_backoff": timedelta(seconds=15)}
 _EVERY_HOST: Final = "*,0.0.0.0/0,::/0"
 
 _WRONG_KEYS: Final = "its keys are refused: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -75,15 +76,25 @@ def find_keys(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in keys.items() if value}
 
 
-def _renewing(environment: Mapping[str, str]) -> Callable[[], dict[str, Any]]:
-    """Return a credential provider that reads the keys again for each request. Raises like `find_keys`."""
+def _renewed_keys(environment: Mapping[str, str]) -> Callable[[], dict[str, str]]:
+    """Return a function that reads the keys again at each call. Raises like `find_keys`."""
     keys = find_keys(environment)
 
-    def provide() -> dict[str, Any]:
+    def read() -> dict[str, str]:
         nonlocal keys
         with contextlib.suppress(BucketError):  # The file may be half written.
             keys = find_keys(environment)
-        found = {("token" if name == "session_token" else name): value for name, value in keys.items()}
+        return keys
+
+    return read
+
+
+def _renewing(environment: Mapping[str, str]) -> Callable[[], dict[str, Any]]:
+    """Return a credential provider for obstore that has the current keys. Raises like `find_keys`."""
+    keys = _renewed_keys(environment)
+
+    def provide() -> dict[str, Any]:
+        found = {("token" if name == "session_token" else name): value for name, value in keys().items()}
         return {"token": None, **found, "expires_at": datetime.now(timezone.utc)}
 
     return provide
@@ -135,6 +146,37 @@ def arguments_of(
     return arguments | {"credential_provider": _renewing(environment)}
 
 
+def _multipart_uploader(arguments: Mapping[str, Any], instance: bool, patience: float) -> "MultipartUploader":
+    """Return the uploader for the bucket that `arguments_of` describes."""
+    from urllib.request import getproxies, proxy_bypass
+
+    try:
+        from ringgossip.bucket.s3_multipart import MultipartUploader
+    except ImportError:
+        raise BucketError(_NO_CLIENT) from None
+    environment = os.environ
+    bucket = arguments["bucket"]
+    virtual_hosted = "virtual_hosted_style_request" in arguments
+    endpoint = arguments.get("endpoint")
+    if endpoint and virtual_hosted:
+        endpoint = endpoint.replace(f"://{bucket}.", "://", 1)  # botocore adds the name itself.
+    url = urlsplit(endpoint or "https://s3.amazonaws.com")
+    proxies = getproxies()
+    usable = (
+        proxies[name] for name in (url.scheme, "all") if name in proxies and not is_socks(proxies[name])
+    )
+    region = arguments.get("region") or environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION")
+    return MultipartUploader(
+        bucket,
+        dict if instance else _renewed_keys(environment),
+        endpoint=endpoint,
+        region=region or "us-east-1",
+        virtual_hosted=virtual_hosted,
+        proxy="" if proxy_bypass(url.netloc) else next(usable, ""),
+        patience=patience,
+    )
+
+
 class _InvalidKey(BucketError):
     """A page of a listing has a key that obstore refuses, such as `a//b`, so it returns none of the page."""
 
@@ -160,28 +202,24 @@ class S3Backend:
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError:
-            raise BucketError(
-                "its client is not installed: run pip install '.[bucket]' in a checkout of ringgossip"
-            ) from None
+            raise BucketError(_NO_CLIENT) from None
         self._errors = (BaseError, OSError, ValueError)
         self._prefix = f"{arguments['prefix']}/" if arguments["prefix"] else ""
 
-        def client(retry: Any = None, **timeouts: float) -> Any:
+        def client(**timeouts: float) -> Any:
             options: Any = {name: timedelta(seconds=patience * each) for name, each in timeouts.items()}
             # A request that timed out is not repeated here, so that `status` reports it at once.
             window = min(timedelta(seconds=240), *(each / 2 for each in options.values()))
-            retry = retry or {"max_retries": _RETRIES, "retry_timeout": window}
+            retry: Any = {"max_retries": _RETRIES, "retry_timeout": window}
             options["allow_http"] = True  # only has an effect if the user named an http:// endpoint
             options |= proxy_options(os.environ, endpoint)
             return S3Store(**arguments, client_options=options, retry_config=retry)
 
-        window = timedelta(seconds=patience * _PART_RETRY_SECONDS)
-        persistent = {"max_retries": 10_000, "retry_timeout": window, "backoff": _PART_BACKOFF}
+        self._multipart = cache(partial(_multipart_uploader, arguments, instance, patience))
         try:
             self._small = client(timeout=_SMALL_TIMEOUT)
             self._downloads = client(timeout=_LARGE_TIMEOUT, read_timeout=_SILENCE)
             self._uploads = client(timeout=_LARGE_TIMEOUT)
-            self._parts = client(persistent, timeout=_LARGE_TIMEOUT)
         except self._errors:
             raise BucketError(
                 "its client refuses the settings: check `bucket:` and AWS_* variables"
@@ -201,9 +239,7 @@ class S3Backend:
             line = describe(str(error), verb)
             if "InvalidObjectState" in line:
                 raise Missing(f"{key} is in an archive storage class, and must be restored first") from None
-            is_object = verb == "write" and re.match(
-                r"it refuses to write .*HTTP 4(00|1[134]) (?!RequestT)", line
-            )
+            is_object = verb == "write" and re.match(r"it refuses to write .*HTTP 4(00|1[134])", line)
             raise (Refused if is_object else BucketError)(line) from None
 
     def put(self, key: str, data: Iterable[Bytes], size: int) -> None:
@@ -213,7 +249,7 @@ class S3Backend:
             with self._using("write", key):
                 (self._small if size <= _SMALL_BYTES else self._uploads).put(key, body, use_multipart=False)
             return
-        raised: list[Exception] = []  # obstore replaces an exception from the iterator with its own
+        raised: list[Exception] = []  # An error of the source must not pass for one of the bucket.
 
         def watched() -> Iterator[Bytes]:
             try:
@@ -224,7 +260,7 @@ class S3Backend:
 
         try:
             with self._using("write", key):
-                self._parts.put(key, watched(), chunk_size=part, max_concurrency=_PARTS_AT_ONCE)
+                self._multipart().put(self._prefix + key, watched(), part)
         except Exception as error:
             raise (raised[0] if raised else error) from None
 
@@ -290,7 +326,7 @@ def _listed(found: Mapping[str, Any]) -> Listed:
 
 
 def describe(error: str, verb: str) -> str:
-    """Turn an error of obstore into one line that quotes only the HTTP status and S3's error code."""
+    """Turn a client's error into one line that quotes only the HTTP status and S3's error code."""
     code = found[1] if (found := re.search(r"<Code>([A-Za-z]{1,40})</Code>", error)) else ""
     status = int(found[1]) if (found := re.search(r"status(?: code)?:? (\d{3})\b", error)) else 0
     answer = " ".join(filter(None, (f"HTTP {status}" if status else "", code)))
@@ -301,8 +337,10 @@ def describe(error: str, verb: str) -> str:
         what = f"the keys may not {verb} objects: check them, and the bucket's policy"
     elif status == 429 or code == "SlowDown":
         what = "it limits the rate of requests"
-    elif status >= 500 or (status == 200 and code):  # The end of a multipart upload can fail with HTTP 200.
+    elif status >= 500:
         what = "its server has an error"
+    elif code == "RequestTimeout":
+        what = f"a request to {verb} objects timed out"
     elif status == 301 or "redirect" in lowered:
         what = _WRONG_REGION
     elif status or code:

@@ -198,7 +198,7 @@ def _bucket_notices(config: PeerConfig) -> list[str]:
     missing = (
         "bucket: its client is not installed here: run pip install '.[bucket]' in a checkout of ringgossip"
     )
-    return [] if find_spec("obstore") else [missing]
+    return [] if find_spec("obstore") and find_spec("botocore") else [missing]
 
 
 def _credentials_problem(config: PeerConfig) -> str | None:

@@ -4,13 +4,13 @@ import os
 import re
 import socket
 from collections.abc import Iterator
-from datetime import timedelta
 from importlib.resources import files
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.bucket import backend as backends
 from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, Refused, listing, prefetched
 from ringgossip.bucket.folder import FolderBackend
@@ -20,8 +20,6 @@ from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
 from tests.helpers import buckets
 from tests.helpers.facts import Saying
-
-MOMENT = timedelta(milliseconds=1)
 
 
 def put(backend: Backend, key: str, data: bytes = b"x") -> None:
@@ -69,8 +67,9 @@ def test_large_object_is_whole_or_absent(backend: Backend) -> None:
     with pytest.raises(LookupError):
         backend.put("files/big", pieces(True), 10 * 2**20)
     assert backend.list("files") == []
-    backend.put("files/big", pieces(False), 9 * 2**20)
-    assert backend.get("files/big", PART_BYTES, PART_BYTES) == piece
+    key = "files/a b/100%25 #1?+é~[x]@01/net.pt"
+    backend.put(key, pieces(False), 9 * 2**20)
+    assert backend.get(key, PART_BYTES, PART_BYTES) == piece
 
 
 def test_listing_follows_pages_in_key_order(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,11 +194,14 @@ def test_virtual_hosted_puts_the_name_into_the_endpoint_once(endpoint: str) -> N
     assert arguments["virtual_hosted_style_request"] and arguments["endpoint"] == "https://b-1.host.invalid"
 
 
+@pytest.mark.slow
 def test_socks_proxy_is_bypassed(server: buckets.Server, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("ALL_PROXY", socks := f"socks5://127.0.0.1:{closed.getsockname()[1]}")
-        assert S3Backend(**server.new_bucket(), instance=False).list("records") == []
+        backend = S3Backend(**server.new_bucket(), instance=False)
+        put(backend, "files/big", bytes(PART_BYTES + 1))
+        assert backend.size("files/big") == PART_BYTES + 1
     both = {"ALL_PROXY": socks, "https_proxy": "http://web.invalid", "NO_PROXY": "nas"}
     assert proxy_options(both, None) == {"proxy_url": "http://web.invalid", "proxy_excludes": "nas"}
 
@@ -275,13 +277,13 @@ def test_failure_gives_one_line_without_the_key(server: buckets.Server, status: 
     assert str(raised.value) == Saying(line)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [503, buckets.STALLED])
 def test_part_is_retried_without_sending_the_others_again(
-    server: buckets.Server, monkeypatch: pytest.MonkeyPatch
+    server: buckets.Server, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
-    monkeypatch.setattr(
-        "ringgossip.bucket.s3._PART_BACKOFF", {"init_backoff": MOMENT, "max_backoff": 2 * MOMENT}
-    )
-    refusals = iter([503] * 60)
+    monkeypatch.setattr("ringgossip.bucket.s3_multipart._BACKOFF", Backoff(0.001, 0.002))
+    refusals = iter([status] * 60)
     with buckets.proxy_to(server) as proxy:
         proxy.fault = lambda method, path: next(refusals, None) if "partNumber=2" in path else None
         backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False)

@@ -25,7 +25,7 @@ Command = Callable[..., str]
 
 
 IMPATIENT = {"ringgossip.bucket.s3._SMALL_TIMEOUT": 1}
-HASTY = {"ringgossip.bucket.s3._PART_RETRY_SECONDS": 1}
+HASTY = {"ringgossip.bucket.s3_multipart._RETRY_SECONDS": 1}
 
 
 @pytest.fixture
@@ -186,7 +186,7 @@ def test_upload_and_restore_through_short_pages_and_errors(
         proxy.fault = lambda method, path: 200 if method == "POST" and "uploadId" in path else None
         large = checkpoint(tmp_path / "large.pt", 17 * MIB)
         author.client.publish("models", large)
-        assert author.event("BucketTrouble")["reason"] == "its server has an error (HTTP 200 InternalError)"
+        assert author.event("BucketTrouble")["reason"] == "its server has an error (HTTP 500 InternalError)"
         assert "(bucket)" not in author.client.artifacts()[0].holders
         proxy.fault = lambda method, path: None
         paths = [large, *(checkpoint(tmp_path / f"{number}.pt", 65536) for number in range(4))]

@@ -144,6 +144,7 @@ def shared_server() -> Server:
 Fault = Callable[[str, str], int | None]  # (method, path) -> a status to answer with, `HANG`, or None
 Rewrite = Callable[[str, int, bytes], tuple[int, bytes]]  # (path, status, body) -> (status, body)
 HANG = -1
+STALLED = -2  # answers as S3 does after a request's body has stopped arriving
 
 
 class Proxy(ThreadingHTTPServer):
@@ -183,7 +184,10 @@ class _Forwarder(BaseHTTPRequestHandler):
             return
         if status is not None:
             # Like S3, repeat the access key in the error.
-            code = {503: "SlowDown", 403: "AccessDenied"}.get(status, "InternalError")
+            code = {503: "SlowDown", 403: "AccessDenied", STALLED: "RequestTimeout"}.get(
+                status, "InternalError"
+            )
+            status = 400 if status == STALLED else status
             data = f"<Error><Code>{code}</Code><AWSAccessKeyId>{KEY}</AWSAccessKeyId></Error>".encode()
             headers = {"content-length": str(len(data))}
         else:
