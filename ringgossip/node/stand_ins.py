@@ -16,6 +16,7 @@ from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.protocol.peer.queries import Queries
 from ringgossip.storage.files.sqlite_files import is_database_file
 
 _INTERVAL: Final = 5.0
@@ -34,6 +35,12 @@ def has_stand_in(engine: Engine, changed: Record) -> bool:
     return (
         record is not None and _original_of(record) == changed.key and not engine.core.query.unlisted(record)
     )
+
+
+def is_stood_in_for(query: Queries, key: ArtifactKey) -> bool:
+    """Return whether any node lists the games of this artifact under its own name."""
+    records = query.named(key.kind, f"{key.origin}/{key.name}")
+    return any(_original_of(record) == key and not query.unlisted(record) for record in records)
 
 
 def _original_of(record: Record) -> ArtifactKey | None:

@@ -114,11 +114,7 @@ def load(tmp_path: Path, block: str) -> PeerConfig:
 def test_block_of_the_manual_is_valid(tmp_path: Path) -> None:
     page = files("ringgossip").joinpath("docs/guides/back-up-to-a-bucket.md").read_text(encoding="utf-8")
     bucket = load(tmp_path, page.split("```yaml\n")[1].partition("```")[0]).bucket
-    assert bucket is not None and (bucket.kinds, bucket.write, bucket.prune) == (
-        ("games", "models"),
-        True,
-        False,
-    )
+    assert bucket is not None and (bucket.kinds, bucket.write, bucket.prune) == (None, True, False)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Folders with names of their own: real peers in virtual time."""
 
 import os
+import shutil
 from unittest import mock
 
 import pytest
@@ -10,7 +11,7 @@ from ringgossip._base.clock import wall_time
 from ringgossip.bucket import restore
 from ringgossip.config import PeerConfig
 from ringgossip.errors import TimedOut, UsageError
-from tests.helpers.virtual.scenarios import FILES, on, problems
+from tests.helpers.virtual.scenarios import FILES, MODELS, on, problems
 from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.slow
@@ -69,7 +70,7 @@ async def test_what_a_mirror_has_ended_can_be_brought_back(start, a, b):
     await has(b, "dataset/part-1.arrow", b"first")
 
 
-@on(a=TRAINER, b=WORKER | {"bucket": {"kinds": ["rollouts"], "interval_seconds": 1}})
+@on(a=TRAINER, b=WORKER | {"bucket": {"interval_seconds": 1}})
 async def test_buckets_script_restores_a_file(start, a, b):
     write(b, "rollouts/part-0.parquet")
     (bucket := b.disk.with_name("bucket")).mkdir(exist_ok=True)
@@ -164,3 +165,36 @@ async def test_wait_for_a_folder_that_travels_file_by_file_names_a_file(start, a
         await b.peer.wait_for("dataset", "train", timeout=5)
     with pytest.raises(TimedOut, match="no node has published it"):
         await b.peer.wait_for("dataset", "trai", timeout=5)
+
+
+@on(a={"share": [{"kind": "datset"}]}, b=WORKER)
+async def test_drain_succeeds_after_a_name_is_corrected(start, a, b):
+    write(a, "datset/train.arrow")
+    await until_async(a.peer.artifacts)
+    await a.stop(cleanly=True)
+    entries = {"share": [DATASET | {"folder": a.work / "datset"}], "deliver": []}
+    with mock.patch.object(a, "entries", lambda: entries):
+        await start(a)
+    await has(b, "dataset/train.arrow")
+    assert (await a.peer.drain()).complete
+
+
+@on(a={"share": [DATASET], "deliver": [DATASET | {"by_node": True}]}, b=WORKER)
+async def test_restored_author_gets_its_files_back_at_their_own_paths(start, a, b):
+    write(a, "dataset/train.arrow")
+    await has(b, "dataset/train.arrow")
+    await a.stop()
+    shutil.rmtree(a.data)
+    (a.work / "dataset/train.arrow").unlink()
+    await start(a)
+    await has(a, "dataset/train.arrow")
+    assert not (a.work / "dataset/a").exists()
+
+
+@on(a={"share": [MODELS], "deliver": [MODELS, ROLLOUTS | {"link": True}]}, b={"share": [MODELS, ROLLOUTS]})
+async def test_other_accounts_reach_only_the_replicas_that_links_lead_to(start, a, b):
+    for path in ("models/best.bin", "rollouts/part-0"):
+        write(b, path)
+        await has(a, path)
+    modes = [(a.data / "replicas" / kind).stat().st_mode & 0o005 for kind in ("models", "rollouts")]
+    assert modes == [0, 0o005]

@@ -3,13 +3,14 @@
 from ringgossip._base.text import names_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
+from ringgossip.node.stand_ins import is_stood_in_for
 from ringgossip.problems import NOTE, Problem, problem
 from ringgossip.protocol.peer.queries import Queries
 
 
 def lost_artifacts(query: Queries, now: float) -> list[Problem]:
     """Return one problem for all of them. It names models first, and what has no version left at all."""
-    keys = query.without_holder()
+    keys = [key for key in query.without_holder() if not is_stood_in_for(query, key)]
     if not keys:
         return []
 

@@ -1,0 +1,64 @@
+"""What a shared folder does not send, and how the user learns of it: real peers in virtual time."""
+
+import pytest
+
+from ringgossip.errors import ArtifactRefused
+from ringgossip.identity.tokens import make_token
+from tests.helpers.virtual.quiet import until_quiet
+from tests.helpers.virtual.scenarios import FILES, MODELS, on, save, tree
+
+pytestmark = pytest.mark.slow
+
+
+def token_of(machine):
+    return make_token(machine.disk.with_name("authority"), seeds=("127.0.0.1:1",)).text()
+
+
+def left_out(machine):
+    listed = machine.peer.status()["shared"]["files"]
+    return sorted(file["path"].removeprefix(f"{machine.work}/") for file in listed)
+
+
+@on(a={"share": [MODELS | {"mirror": True}]}, b={"deliver": [MODELS]})
+async def test_secrets_stay_and_hold_back_no_save(start, a, b):
+    (a.work / "models/checkpoint-1").mkdir()
+    for path in ("models/notes.txt", "models/checkpoint-1/notes.txt"):
+        (a.work / path).write_text(token_of(a))
+    await save(a, "models/.env", "models/.zattrs", "models/checkpoint-1/.env", "models/checkpoint-1/weights")
+    assert tree(b) == ["models/.zattrs", "models/checkpoint-1/weights"]
+    secrets = ["models/.env", "models/checkpoint-1/.env", "models/checkpoint-1/notes.txt", "models/notes.txt"]
+    assert left_out(a) == secrets
+    result = await a.peer.drain()
+    assert result.complete and {str(a.work / path) for path in secrets} <= set(result.not_covered)
+
+
+@on(a={"share": [MODELS | {"mirror": True, "commits": True}]}, b={"deliver": [MODELS]})
+async def test_commit_goes_without_its_secrets(start, a, b):
+    (a.work / "models/notes.txt").write_text(token_of(a))
+    await save(a, "models/.env", "models/weights")
+    await a.peer.commit(a.work / "models")
+    await until_quiet()
+    assert tree(b) == ["models/weights"]
+
+
+@on(a={})
+async def test_publish_refuses_the_gossip_keys_under_any_name(start, a):
+    (copy := a.work / "backup").write_bytes((a.config().credentials / "gossip.keys").read_bytes())
+    with pytest.raises(ArtifactRefused, match="gossip keys"):
+        await a.peer.publish("files", copy)
+
+
+@on(a={"share": [FILES | {"exclude": ["*.log"]}]}, b={"deliver": [FILES]})
+async def test_drain_lists_what_was_left_out_by_its_name(start, a, b):
+    await save(a, "files/wall-street-journal", "files/debug.log", "files/data.tmp")
+    assert tree(b) == ["files/wall-street-journal"]
+    result = await a.peer.drain()
+    assert {str(a.work / "files/debug.log"), str(a.work / "files/data.tmp")} <= set(result.not_covered)
+
+
+@on(a={"share": [FILES]}, b={"deliver": [FILES]})
+async def test_log_of_duckdb_stays_and_fails_a_drain(start, a, b):
+    (a.work / "files/batch.duckdb").write_bytes(bytes(8) + b"DUCK" + bytes(100))
+    await save(a, "files/batch.duckdb.wal", "files/other.wal")
+    assert tree(b) == ["files/batch.duckdb", "files/other.wal"]
+    assert list((await a.peer.drain(deadline=20)).unpublished) == [str(a.work / "files/batch.duckdb.wal")]

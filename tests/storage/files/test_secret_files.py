@@ -1,0 +1,65 @@
+"""Which files are secrets, and which only look like one."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from ringgossip.identity.authority import create_cluster
+from ringgossip.identity.tokens import make_token
+from ringgossip.storage.files.secret_files import CredentialNames, secret_in
+from ringgossip.storage.files.sqlite_files import is_journal
+
+KEY = Ed25519PrivateKey.generate()
+PEM = serialization.Encoding.PEM
+PRIVATE = KEY.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+OPENSSH = KEY.private_bytes(PEM, serialization.PrivateFormat.OpenSSH, serialization.NoEncryption())
+PUBLIC = KEY.public_key().public_bytes(PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+@pytest.fixture
+def token(tmp_path):
+    create_cluster(tmp_path / "authority", "c")
+    return make_token(tmp_path / "authority", seeds=("127.0.0.1:1",)).text().encode()
+
+
+@pytest.mark.parametrize("saved", [b"%s", b"%s\n", b"\xef\xbb\xbf%s\r\n", b'"%s"\n'])
+def test_token_is_a_secret_however_it_was_saved(token, saved):
+    assert "token" in secret_in(saved % token)
+
+
+@pytest.mark.parametrize("content", [PRIVATE, OPENSSH, PUBLIC + PRIVATE, PRIVATE.replace(b"\n", b"\r\n")])
+def test_private_key_is_a_secret(content):
+    assert secret_in(content) == "it is a private key"
+
+
+def test_corpus_may_quote_a_secret(token):
+    for content in (PUBLIC, b"A key looks like this:\n" + PRIVATE, b'{"text": "%s"}' % token):
+        assert not secret_in(content)
+
+
+@pytest.mark.parametrize("path", [".env", "run/.env.local", "code/.git/config", ".aws/credentials"])
+def test_usual_credential_file_is_known_by_name(path):
+    assert path in CredentialNames(["*"])
+
+
+@pytest.mark.parametrize("path", [".zarray", ".gitattributes", ".git/HEAD", "config", "gym.env", ".envs/a"])
+def test_other_hidden_file_is_no_credential(path):
+    assert path not in CredentialNames(["*"])
+
+
+def test_match_that_spells_out_one_name_leaves_the_others_secret():
+    names = CredentialNames(["*/.env"])
+    assert "run/.env" not in names and ".netrc" in names
+
+
+def test_file_is_a_journal_only_beside_its_database(tmp_path):
+    for name in ("wall-street-journal", "games.db-journal"):
+        (tmp_path / name).write_text("Stocks rose.")
+    with closing(sqlite3.connect(tmp_path / "games.db")) as database:
+        database.execute("CREATE TABLE games (id)")
+    (tmp_path / "games.db-journal").write_text("Stocks rose.")
+    assert is_journal(str(tmp_path / "games.db-journal"))
+    assert not is_journal(str(tmp_path / "wall-street-journal"))
