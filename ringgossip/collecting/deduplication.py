@@ -224,9 +224,8 @@ class Merge:
         layout = self._layouts.number(self._copier.layout | self._layouts.columns(kept))
         common = (revision, source.origin, source.artifact, source.version, layout)
         self._database.executemany(
-            # Write 0 for `weight`: only release 0.2.0 reads that column, and it needs a number.
             "INSERT INTO collected_games(game_id, content, sketch, revision, origin, artifact, version, "
-            "layout, weight) VALUES(?, ?, ?, ?, ?, ?, ?, ?, 0)",
+            "layout) VALUES(?, ?, ?, ?, ?, ?, ?, ?)",
             [(game, copy.quick, copy.sketch(), *common) for copy, game in games],
         )
         self._database.executemany(
@@ -247,7 +246,7 @@ class Merge:
         layout = self._layouts.number(self._layouts.columns(owner.layout) | missing)
         self._execute("UPDATE collected_games SET layout = ? WHERE game_id = ?", (layout, game))
         if changed:
-            columns = "origin, artifact, version, content, sketch, weight, layout"
+            columns = "origin, artifact, version, content, sketch, layout"
             self._execute(
                 f"REPLACE INTO collected_games(game_id, revision, {columns}) "
                 f"SELECT game_id, revision + 1, {columns} FROM collected_games WHERE game_id = ?",

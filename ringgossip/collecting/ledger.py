@@ -37,7 +37,7 @@ _BY_MOVES, _BY_ROWS, _BY_ID = range(3)  # what a fingerprint covers; a game gets
 _RUNNING: Final = ("active", "in_progress", "pending", "playing", "running", "started")
 _ERRORS: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 # `top` is the highest move number that `digest` covers, and `seen` the sequence that it was taken from.
-# `mapped` has the version that the maps of `growth.py` describe: an older release does not update those.
+# `mapped` has the version that the maps of `growth.py` describe.
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS ledger.games(
     id PRIMARY KEY, method, top, digest, is_open, seen, is_lost DEFAULT 0) WITHOUT ROWID;

@@ -14,30 +14,17 @@ from typing import Any, Final
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import SQLITE_FULL_SYNC, sync_file
+from ringgossip._base.migrations import migrate
 from ringgossip._base.paths import exists
 from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
 from ringgossip.collecting.games import CHANGED, WAITING
+from ringgossip.collecting.migrations import PROGRESS_MIGRATIONS
 from ringgossip.collecting.source import Anchors
 
 # Maximum number of left-out games to recheck per new version of a source. The scan that runs when the
 # collector is idle covers the rest.
 MAX_WAITING: Final = 2000
 _IS_SKIPPED: Final = f"reason GLOB '{SKIPPED}*'"
-# Release 0.2.0 gave this reason for all but four boards and three player counts.
-_IS_RETRIED: Final = f"{_IS_SKIPPED} OR reason = 'no board or number of players that is known'"
-
-_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS sources(
-    source TEXT PRIMARY KEY, version INTEGER, checked INTEGER, anchors TEXT, refused TEXT) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS left_out(
-    source TEXT, id, reason TEXT, waits INTEGER, PRIMARY KEY(source, id)) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS reasons ON left_out(source, reason);
-CREATE INDEX IF NOT EXISTS waiting ON left_out(source, waits) WHERE waits > 0;
-CREATE TABLE IF NOT EXISTS epochs(source TEXT PRIMARY KEY, epoch TEXT) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS targets(name TEXT, source TEXT, PRIMARY KEY(name, source)) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS written(name TEXT PRIMARY KEY, identity TEXT, commits INTEGER) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS numbers(name TEXT PRIMARY KEY, sequence INTEGER) WITHOUT ROWID;
-"""
 
 
 class ProgressStore:
@@ -81,7 +68,7 @@ class ProgressStore:
             database.execute(SQLITE_FULL_SYNC)
             if database.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
                 raise sqlite3.DatabaseError(f"{path} is damaged")
-            database.executescript(_SCHEMA)
+            migrate(database, path, PROGRESS_MIGRATIONS)
         except BaseException:
             database.close()
             raise
@@ -176,8 +163,8 @@ class ProgressStore:
 
     def retry_skipped(self) -> None:
         """Queue skipped games for another attempt: the limits or the software may have changed."""
-        self._sql(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_RETRIED})")
-        self._sql(f"DELETE FROM left_out WHERE {_IS_RETRIED}")
+        self._sql(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_SKIPPED})")
+        self._sql(f"DELETE FROM left_out WHERE {_IS_SKIPPED}")
 
     def refused(self) -> dict[str, str]:
         """Return the sources that cannot be collected at all, each with its reason."""

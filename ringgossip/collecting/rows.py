@@ -141,7 +141,7 @@ class Copier:
         values, given = self._values(table)
         updates = ", ".join(f"{quoted(name)} = {_merged(name, table)}" for name in values)
         if table is self.shape.root and MARK in stored.columns and MARK not in map(str.lower, values):
-            # Set the column explicitly: in a file written by release 0.2.0, its default may not be 0.
+            # Set the column explicitly: its default may not be 0.
             values[MARK] = "0"
         insert = (
             f"INSERT INTO main.{quoted(table.name)}({', '.join(map(quoted, (stored.link, *values)))}) "

@@ -76,7 +76,7 @@ def read_stored(
 class Layouts:
     """Which columns each game has values for; the others hold a default, and a copy may fill them in.
 
-    Games refer to their layout by number. Those collected by 0.2.0 have None, and count as complete.
+    Games refer to their layout by number. Those with None count as complete.
     Valid for one transaction.
     """
 
@@ -202,7 +202,7 @@ def _alias(database: sqlite3.Connection, stored: CollectedTable, name: str) -> N
         return
     table, link = f"main.{quoted(stored.name)}", quoted(stored.link)
     if name.lower() in stored.columns:
-        # Release 0.2.0 stored the id only in the column that each source used, so copy it to `link`.
+        # Some rows may have their id only in this column, so copy it to `link`.
         database.execute(f"UPDATE {table} SET {link} = {quoted(name)} WHERE {link} IS NULL")
         database.execute(f"ALTER TABLE {table} RENAME {quoted(name)} TO {quoted(_displaced(name))}")
     database.execute(f"ALTER TABLE {table} ADD COLUMN {quoted(name)} AS ({link})")

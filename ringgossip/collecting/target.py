@@ -22,10 +22,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
+from ringgossip._base.migrations import migrate
 from ringgossip._base.paths import exists
 from ringgossip.collecting.deduplication import Merge, among
 from ringgossip.collecting.faults import is_corruption, isolate
 from ringgossip.collecting.games import GameCopy, Rules, Shape, quoted, same
+from ringgossip.collecting.migrations import COLLECTED_FORMAT, COLLECTED_MIGRATIONS
 from ringgossip.collecting.progress import Sequences, inodes, remove, sync
 from ringgossip.collecting.rows import Copier
 from ringgossip.collecting.source import Reading, Source, connect, read_version
@@ -41,8 +43,7 @@ _CHECKPOINT_PAGES: Final = 8192
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS collected_games(
     sequence INTEGER PRIMARY KEY AUTOINCREMENT, game_id UNIQUE, revision INTEGER,
-    origin TEXT, artifact TEXT, version INTEGER, content BLOB, sketch INTEGER,
-    weight INTEGER, layout INTEGER);
+    origin TEXT, artifact TEXT, version INTEGER, content BLOB, sketch INTEGER, layout INTEGER);
 CREATE TABLE IF NOT EXISTS collected_layouts(layout INTEGER PRIMARY KEY, columns TEXT);
 CREATE TABLE IF NOT EXISTS collected_copies(
     source INTEGER, source_id, game_id, row BLOB, PRIMARY KEY(source, source_id)) WITHOUT ROWID;
@@ -119,9 +120,9 @@ class CollectedDatabase:
         ask(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
         ask("PRAGMA foreign_keys = OFF")
         self._database.executescript(f"BEGIN IMMEDIATE;{_SCHEMA}COMMIT;")
-        if "layout" not in {row[1] for row in ask("PRAGMA table_info(collected_games)")}:
-            # Files written by release 0.2.0 lack this column.
-            ask("ALTER TABLE collected_games ADD COLUMN layout INTEGER")
+        found = 0 if self._made_at is None else len(COLLECTED_MIGRATIONS)
+        ask("INSERT OR IGNORE INTO collected_state VALUES('format', ?)", (found,))
+        migrate(self._database, self.path, COLLECTED_MIGRATIONS, COLLECTED_FORMAT)
         ask("CREATE TEMP TABLE plan(source_id, game_id, is_new)")
         ask("CREATE TEMP TABLE renamed(name, old, new, PRIMARY KEY(name, old)) WITHOUT ROWID")
         self.identity, self.commits = (

@@ -169,7 +169,7 @@ class Store:
         self._boot, self._boot_written = 0, True
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_problem)
-            self.created_by = self._holdings.index.ask(tables.created_by)
+            self.hides_own_games = self._holdings.index.ask(tables.hides_own_games)
             restore_hashed(self._holdings, self._spares)
             restore_links(self._holdings)
             self._unindexed = UnindexedFiles(self._holdings)

@@ -95,6 +95,7 @@ def test_games_that_0_2_0_left_out_for_their_board_are_collected(tmp_path: Path)
         merger.progress.read(games.key, games.version, games.version, [(2, repr("g1"))])
         for id_ in ("g0", "g1"):
             merger.progress.leave_out(games.key, id_, "no board or number of players that is known")
+        merger.progress._sql("PRAGMA user_version = 0")
     with Merger(folder) as merger:
         catch_up(merger, games)
         assert merger.progress.reasons() == {NO_GROUP: 1}

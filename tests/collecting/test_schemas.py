@@ -208,6 +208,7 @@ def test_file_of_the_previous_release_continues(tmp_path: Path) -> None:
     for statement in (
         "ALTER TABLE collected_games DROP COLUMN layout",
         "DROP TABLE collected_layouts",
+        "DELETE FROM collected_state WHERE key = 'format'",
         "ALTER TABLE games DROP COLUMN excluded_from_training",
         "ALTER TABLE games ADD COLUMN excluded_from_training INTEGER DEFAULT 1",
     ):

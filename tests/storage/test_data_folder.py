@@ -97,5 +97,5 @@ def test_newer_index_format_is_refused_and_untouched(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as index:
         index.execute("UPDATE meta SET value = 99 WHERE key = 'format'")
         index.commit()
-    assert says(refusal(tmp_path), "format 99 ... 1 and 2")
+    assert says(refusal(tmp_path), "format 99 ... upgrade")
     assert "has format 99" in refusal(tmp_path)

@@ -295,7 +295,7 @@ def test_data_folder_without_samples_uses_its_snapshot(tmp_path: Path, is_held: 
         second = as_delta(store, path)
         if not is_held:
             store.drop(second, evicted=True)
-    run(tmp_path / "data/index.db", "DROP TABLE samples")
+    run(tmp_path / "data/index.db", "DROP TABLE samples; UPDATE meta SET value = 2 WHERE key = 'format'")
     with Store.open(tmp_path / "data", changes_from=0, helper=Large) as store:
         assert not recreated(store, path)
         run(path, "INSERT INTO games VALUES(101, 'completed', 'y')")

@@ -8,7 +8,6 @@ from pathlib import Path
 from ringgossip._base.paths import exists
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.filters import fits
 from ringgossip.folders.delivery.planner import PutVersion
 from ringgossip.kinds import KINDS
@@ -181,7 +180,6 @@ class Orders:
                 keep_in_store=keep_save,
                 supersedes=mirrored and is_safe and not KINDS[record.kind].live,
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
-                checksums=tuple(suffix for suffix in CHECKSUMS if fits(record.name + suffix, rule.match)),
                 once=rule.once,
                 mirrored=mirrored,
                 index=put.swap.index_path,

@@ -224,13 +224,8 @@ class SecondPaths:
         return None if visible is None or self._query.is_from_earlier_data_folder(visible) else visible
 
     def _gets_own_games(self, key: ArtifactKey) -> bool:
-        """Return whether to deliver what earlier data folders have published under a name of ours.
-
-        Releases before 0.11.0 did not. The user of a machine that was replaced back then may have merged
-        those games into other files, where no sample would find them.
-        """
-        was_replaced_before_upgrade = self._engine.store.created_by is None
-        return not was_replaced_before_upgrade and bool(self._shared_paths(key))
+        """Return whether to deliver what earlier data folders have published under a name of ours."""
+        return not self._engine.store.hides_own_games and bool(self._shared_paths(key))
 
     def _shared_paths(self, key: ArtifactKey) -> list[Path]:
         shares = (share for share in self._engine.config.share if share.kind == key.kind)

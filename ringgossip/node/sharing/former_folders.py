@@ -202,7 +202,7 @@ def _stored(data: Path) -> dict[ShareFolder, int]:
     """Return the folders of earlier runs, and when each was dropped; 0 if the last run had it."""
     try:
         rows = json.loads((data / SHARED_FOLDERS).read_bytes())
-    except (OSError, ValueError):  # Until 0.5.0 only the flags were recorded.
+    except (OSError, ValueError):  # Without that list, the flags of the last run still show the folders.
         flags = last_folder_flags(data)
         rows = [{"kind": flag.kind, "folder": flag.folder} for flag in flags if flag.key == "share"]
     shares = {}

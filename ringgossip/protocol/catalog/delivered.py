@@ -30,7 +30,7 @@ class Content(NamedTuple):
     target: str = ""
     # A database's published header, in hex. With it, a reader's switch to WAL mode is no modification.
     header: str = ""
-    files: Files | None = None  # of a folder, in which only these are ours. None, as until 0.4.0: all are.
+    files: Files | None = None  # of a folder, in which only these are ours. None: all are.
 
     @classmethod
     def of(cls, record: Record, header: bytes = b"") -> "Content":
@@ -66,14 +66,11 @@ class DeliveredPath(NamedTuple):
     target: str = ""  # for a pointer: `Target.text`
     epoch: str = ""  # of a file that may be appended to
     appending: int = 0  # During an append, from the first to the last of `contents`: the file's inode.
-    # Since 0.5.0:
     root: str = ""  # of this version, in hex
     is_away: bool = False  # A program deleted it from a mirrored folder. What is left of it is still ours.
     prefixes: tuple[str, ...] = ()  # the roots of other authors' logs with which this one begins
     displaced: int = 0  # While the first of `contents`, a folder, is replaced or removed: its inode.
     additions: Signature | None = None  # of a removed folder, in which programs' own files have stayed
-    # Since 0.6.0:
-    listed_beside: str = ""  # repeats `subject`, for a checksum file that is an artifact too
 
     @classmethod
     def of(cls, record: Record) -> "DeliveredPath":

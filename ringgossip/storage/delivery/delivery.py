@@ -130,7 +130,7 @@ class Delivery:
         except FileNotFoundError:
             raise SourceChanged(self._record, source.path) from None
         listed = self._content._replace(files=self._listing.entries)
-        if self._before.contents == (self._content,):  # 0.4.0 did not note the files.
+        if self._before.contents == (self._content,):  # without its list of files
             self._before = self._before._replace(contents=(listed,))
             self._ledger.put(self._path, self._before)
         self._content = listed

@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Collection, Iterable
 from enum import Enum, auto
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ringgossip._base.log import log
 from ringgossip._base.paths import exists
@@ -26,7 +26,9 @@ from ringgossip.folders.delivery.replaced import first_path
 from ringgossip.kinds import is_kind_name
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, DeliveredPath
 from ringgossip.storage.delivery.contents import signature_at, write_file
-from ringgossip.storage.delivery.ledger import Ledger, parse_entry
+from ringgossip.storage.delivery.entries import entry_to_json
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.migrations import entry_of_any_format
 from ringgossip.storage.holdings.links import current_path, key_of_link
 
 _XATTR: Final = "user.ringgossip.delivery"
@@ -55,18 +57,18 @@ def _packed(ledger: Path, path: str, entry: DeliveredPath) -> bytes:
     return zlib.compress(json.dumps([ledger.stem, path, _as_claim(entry)]).encode())
 
 
-def _as_claim(entry: DeliveredPath) -> DeliveredPath:
-    return entry._replace(signature=UNVERIFIED, run_due=False, taken=(), prefixes=())
+def _as_claim(entry: DeliveredPath) -> dict[str, Any]:
+    return entry_to_json(entry._replace(signature=UNVERIFIED, run_due=False, taken=(), prefixes=()))
 
 
 class MissingLabels:
-    """Labels the deliveries that got none when they were placed, such as those of 0.5.0. Methods block."""
+    """Labels the deliveries that got none when they were placed. Methods block."""
 
     def __init__(self, *, folder: Path, ledger: Ledger, ledger_file: Path) -> None:
         self._folder = folder
         self._ledger = ledger
         self._ledger_file = ledger_file
-        self._listed: dict[str, DeliveredPath] = {}  # what the hidden file has
+        self._listed: dict[str, dict[str, Any]] = {}  # what the hidden file has
         self._has_warned = False
 
     def add(self, paths: Iterable[str]) -> None:
@@ -101,7 +103,7 @@ class MissingLabels:
             self._ledger.put(path, entry._replace(signature=after))  # This saves hashing it again.
         return _Outcome.LABELLED
 
-    def _write_list(self, listed: dict[str, DeliveredPath]) -> None:
+    def _write_list(self, listed: dict[str, dict[str, Any]]) -> None:
         new = self._folder / f"{_LIST}.tmp"
         try:
             new.unlink(missing_ok=True)
@@ -149,14 +151,14 @@ def _listed_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Delive
     with contextlib.suppress(*_UNREADABLE):
         stem, rows = json.loads((folder / _LIST).read_bytes())
         if any(ledger.stem == stem for ledger in ledgers):  # Else the user has copied the folder.
-            return {path: parse_entry(json.dumps(fields)) for path, fields in rows.items()}
+            return {path: entry_of_any_format(fields) for path, fields in rows.items()}
     return {}
 
 
 def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> DeliveredPath | None:
     stem, delivered_as, fields = json.loads(zlib.decompress(os.getxattr(file, _XATTR)))
     is_in_place = delivered_as == path and any(ledger.stem == stem for ledger in ledgers)
-    return parse_entry(json.dumps(fields)) if is_in_place else None
+    return entry_of_any_format(fields) if is_in_place else None
 
 
 def labelled_entry(folder: Path, path: str, ledger: Path) -> DeliveredPath | None:

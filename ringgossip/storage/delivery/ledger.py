@@ -10,15 +10,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Lock
-from typing import Any, Final
+from typing import Final
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip._base.log import log
-from ringgossip._base.signature import Signature
-from ringgossip.content import folders
-from ringgossip.content.record import ArtifactKey
+from ringgossip._base.migrations import migrate
 from ringgossip.errors import StoreError
-from ringgossip.protocol.catalog.delivered import Content, DeliveredPath, Entries
+from ringgossip.protocol.catalog.delivered import DeliveredPath, Entries
+from ringgossip.storage.delivery.entries import entry_from_json, entry_to_json
+from ringgossip.storage.delivery.migrations import MIGRATIONS, entry_of_any_format
 from ringgossip.storage.files.disk import remove
 
 # With exclusive locking, WAL mode needs no shared memory and so works on file servers.
@@ -52,7 +52,7 @@ class Ledger:
         self._connect()
         try:
             for path, text in self._database.execute(_ALL):
-                self.entries.put(path, parse_entry(text))
+                self.entries.put(path, entry_from_json(json.loads(text)))
         except BaseException:
             self._database.close()
             raise
@@ -61,10 +61,8 @@ class Ledger:
         self._database = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False)
         try:
             self._database.execute(SQLITE_FULL_SYNC)
-            self._database.executescript(
-                f"{_EXCLUSIVE}; PRAGMA journal_mode=WAL;"
-                "CREATE TABLE IF NOT EXISTS delivered (path TEXT PRIMARY KEY, entry TEXT) WITHOUT ROWID"
-            )
+            self._database.executescript(f"{_EXCLUSIVE}; PRAGMA journal_mode=WAL")
+            migrate(self._database, self._file, MIGRATIONS)
         except BaseException:
             self._database.close()
             raise
@@ -90,7 +88,7 @@ class Ledger:
         """Like `put`, for several entries in one transaction."""
         changed = {path: entry for path, entry in entries.items() if self.entries.get(path) != entry}
         if changed:
-            rows = [(path, json.dumps(_as_stored(path, entry))) for path, entry in changed.items()]
+            rows = [(path, json.dumps(entry_to_json(entry))) for path, entry in changed.items()]
             self._write("REPLACE INTO delivered VALUES (?, ?)", rows, durable)
         for path, entry in changed.items():
             self.entries.put(path, entry)
@@ -104,7 +102,6 @@ class Ledger:
     def apply_rules(self, rules: Iterable[str], now: float) -> dict[str, float]:
         """Store the rules in effect; return the Unix time since which each has applied without a break."""
         with self._writing():
-            self._database.execute("CREATE TABLE IF NOT EXISTS rules (rule TEXT PRIMARY KEY, since REAL)")
             stored = dict(self._database.execute("SELECT rule, since FROM rules"))
         since = {rule: stored.get(rule, now) for rule in rules}
         if since != stored:
@@ -129,36 +126,7 @@ def read_entries(file: Path) -> dict[str, DeliveredPath]:
     uri = f"{file.absolute().as_uri()}?mode=rw"
     try:
         with _READING, closing(sqlite3.connect(uri, timeout=0, uri=True)) as database:
-            return {path: parse_entry(text) for path, text in database.execute(_EXCLUSIVE).execute(_ALL)}
+            rows = database.execute(_EXCLUSIVE).execute(_ALL)
+            return {path: entry_of_any_format(json.loads(text)) for path, text in rows}
     except (sqlite3.Error, TypeError, ValueError):
         return {}
-
-
-def _as_stored(path: str, entry: DeliveredPath) -> DeliveredPath:
-    """Store a listed checksum file under its own name. As a sidecar, it would block that name in 0.5.0."""
-    if not entry.listed_beside:
-        return entry
-    return entry._replace(key=entry.key._replace(name=entry.key.name + Path(path).suffix), subject="")
-
-
-def parse_entry(text: str) -> DeliveredPath:
-    """Read an entry of any release: earlier ones have fewer fields, and later ones may have more."""
-    entry = DeliveredPath(*json.loads(text)[: len(DeliveredPath._fields)])
-    rows: Sequence[Any] = entry.contents
-    contents = [Content(*row[: len(Content._fields)]) for row in rows]
-    key = ArtifactKey(*entry.key)
-    if entry.listed_beside and not entry.subject:  # see `_as_stored`
-        key = key._replace(name=key.name.rpartition(".")[0])
-    return entry._replace(
-        key=key,
-        subject=entry.subject or entry.listed_beside,
-        contents=tuple(
-            one if one.files is None else one._replace(files=tuple(map(folders.Entry._make, one.files)))
-            for one in contents
-        ),
-        signature=entry.signature and Signature(*entry.signature),
-        additions=entry.additions and Signature(*entry.additions),
-        taken=tuple(entry.taken),
-        prefixes=tuple(entry.prefixes),
-        root=entry.root or (contents[0].root if contents and entry.signature else ""),
-    )

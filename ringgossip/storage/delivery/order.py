@@ -65,7 +65,6 @@ class Order:
     keep_in_store: Callable[[], dict[str, bytes] | None] | None = None
     supersedes: bool = False  # A file with the published content gives way, even without `replace`.
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
-    checksums: tuple[str, ...] = ()  # the suffixes of those that the rule selects under their own names
     once: bool = False  # Note what a program takes away, instead of delivering it again.
     mirrored: bool = False  # The same for what a program is seen to delete.
     index: str = ""  # A shard's index, which is removed just before the shard changes.

@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path, PurePosixPath
 
-from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, has_listed_sidecars, unpack
+from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, unpack
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
 from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
@@ -149,9 +149,6 @@ class Sidecars:
         found = self._ownership.inspect(path)
         old = self._ledger.entries.get(path, DeliveredPath(subject.key))
         entry = DeliveredPath(subject.key, contents=old.contents, signature=old.signature, subject=order.path)
-        is_selected = path.endswith(order.checksums) and not order.once
-        if is_selected and order.bundle is not None and has_listed_sidecars(order.bundle.record):
-            entry = entry._replace(listed_beside=order.path)
         if order.once and found.ours is None and entry.signature and wanted in entry.contents:
             return False  # A program took it from the inbox.
         if found.users:

@@ -27,7 +27,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
 
-# Its beginning makes `gc` spare the file, also in earlier releases.
+# Its beginning makes `gc` spare the file.
 _NAME: Final = re.compile(r"(replicas-.+)@([0-9]+)\.([0-9]+)\.changed")
 _PREDECESSOR: Final = re.compile(r"replicas-games-.+@[1-9][0-9.]*")  # as `Layout.set_aside` names it
 _LAST_COPY: Final = re.compile(r"replicas-([0-9a-f]{16})@([0-9]+)-.+")  # `_file_id`, and the sequence

@@ -1,7 +1,7 @@
 """The stored side of the catalog's archive (`content/archive.py`).
 
 An archived record stays in the table `records`, where every release finds it. Its row in `archive` only
-spares the next start from decoding it, so a crash or an older release can lose such rows without harm.
+spares the next start from decoding it, so a crash can lose such rows without harm.
 """
 
 import sqlite3

@@ -24,19 +24,16 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Final, Generic, TypeVar, cast
 
-from ringgossip import __version__
 from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
 from ringgossip._base.durable import SQLITE_FULL_SYNC
+from ringgossip._base.migrations import migrate
 from ringgossip._base.paths import exists
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import NoRoom
-from ringgossip.storage.index.tables import LATER, SCHEMA
+from ringgossip.storage.index.migrations import FORMAT_NUMBER, MIGRATIONS
 
 T = TypeVar("T")
 
-FORMAT: Final = 1
-# Set when the first manifest page is stored as a delta, which older releases would treat as corruption.
-FORMAT_WITH_DELTAS: Final = 2
 _APPLICATION: Final = 0x52474F53  # SQLite application_id; distinguishes the index from a user's database
 _EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
 _QUEUE: Final = 4096
@@ -382,24 +379,16 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
         # Set before WAL mode, so that the main file identifies itself even in a copy of a live data folder.
         connection.execute(f"PRAGMA application_id={_APPLICATION}")
     _configure(connection)
-    if newborn:
-        connection.execute("BEGIN IMMEDIATE")
-        for statement in (*filter(str.strip, SCHEMA.split(";")), *LATER):
-            connection.execute(statement)
-        facts = [("format", FORMAT), ("store", store), ("boot", 0), ("created_by", __version__)]
-        connection.executemany("INSERT INTO meta VALUES(?, ?)", facts)
-        connection.execute("COMMIT")
-        return True
-    row = connection.execute("SELECT value FROM meta WHERE key = 'format'").fetchone()
-    if row is None:
+    if not newborn:
+        _check(connection, path)
+    migrate(connection, path, MIGRATIONS, FORMAT_NUMBER)
+    # A peer that was killed while it created the index has not stored its id yet.
+    return connection.execute("INSERT OR IGNORE INTO meta VALUES('store', ?)", (store,)).rowcount > 0
+
+
+def _check(connection: sqlite3.Connection, path: Path) -> None:
+    if connection.execute(FORMAT_NUMBER.query).fetchone() is None:
         raise IndexDamaged("it has no format number")
-    if row[0] not in (FORMAT, FORMAT_WITH_DELTAS):
-        raise StoreError(
-            f"{path} has format {row[0]}, this program reads {FORMAT} and {FORMAT_WITH_DELTAS}: "
-            "use the program that wrote it"
-        )
-    for statement in LATER:
-        connection.execute(statement)
     suspect = _suspect(path)
     suspected = exists(suspect)
     if suspected or path.stat().st_size <= _CHECK_UP_TO:
@@ -409,4 +398,3 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
         if suspected:
             with contextlib.suppress(OSError):
                 suspect.unlink()
-    return False

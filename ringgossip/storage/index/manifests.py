@@ -31,7 +31,6 @@ from ringgossip.content.manifest import (
     level_lengths,
     page_changes,
 )
-from ringgossip.storage.index.connection import FORMAT_WITH_DELTAS
 
 _PREFIX: Final = Struct(">q")
 # How many of a content's hashes are looked up to decide whether to look up all of them.
@@ -83,12 +82,10 @@ def _put_chained(
 ) -> int:
     """Store a page of a large manifest, as a delta if that is short and its chain has room; return its id."""
     if older is not None:
-        query = "SELECT id, base, room FROM pages JOIN page_chains ON page = id WHERE hash = ? AND room > 0"
+        query = "SELECT id, room FROM pages JOIN page_chains ON page = id WHERE hash = ? AND room > 0"
         row = database.execute(query, (older.identity(0, position),)).fetchone()
         if row is not None and len(delta := page_changes(older.page(0, position), data)) <= _DELTA_BYTES:
-            base, base_of_base, room = row
-            if base_of_base is None:
-                database.execute("UPDATE meta SET value = ? WHERE key = 'format'", (FORMAT_WITH_DELTAS,))
+            base, room = row
             page = _insert(database, hash_, delta)
             database.execute("INSERT OR REPLACE INTO page_chains VALUES(?, ?, ?)", (page, base, room - 1))
             return page

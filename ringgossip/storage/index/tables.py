@@ -1,13 +1,14 @@
-"""The schema of index.db, and queries for records, copies, partial files and sources.
+"""The queries of index.db for records, copies, partial files and sources.
 
-Manifest queries are in `manifests.py`. All functions are run by `Index`, and take its connection.
+The schema is in `migrations.py`, and manifest queries are in `manifests.py`.
+All functions are run by `Index`, and take its connection.
 """
 
 import json
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from ringgossip._base.signature import FINE_TICK
 from ringgossip.content.chunks import hash_bytes
@@ -17,81 +18,6 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.core import BudgetUsed
 from ringgossip.storage.files.disk import Signature
-
-SCHEMA: Final = """
-CREATE TABLE meta(key TEXT PRIMARY KEY, value) WITHOUT ROWID;
-CREATE TABLE records(
-    hash BLOB PRIMARY KEY, kind TEXT, origin TEXT, name TEXT, sequence INTEGER, store BLOB, packed BLOB);
-CREATE INDEX records_by_key ON records(kind, origin, name, sequence);
-CREATE INDEX records_by_store ON records(store);
-CREATE TABLE certificates(hash BLOB PRIMARY KEY, der BLOB) WITHOUT ROWID;
-CREATE TABLE contents(root BLOB PRIMARY KEY, size INTEGER, chunk_size INTEGER) WITHOUT ROWID;
-CREATE TABLE pages(id INTEGER PRIMARY KEY, hash BLOB UNIQUE, data BLOB);
-CREATE TABLE content_pages(
-    root BLOB, level INTEGER, place INTEGER, page INTEGER, PRIMARY KEY(root, level, place)) WITHOUT ROWID;
-CREATE INDEX contents_of_page ON content_pages(page);
-CREATE TABLE chunk_pages(prefix INTEGER, page INTEGER, PRIMARY KEY(prefix, page)) WITHOUT ROWID;
-CREATE TABLE holdings(
-    record BLOB PRIMARY KEY, root BLOB, place TEXT, path TEXT, size INTEGER, mtime INTEGER, ctime INTEGER,
-    inode INTEGER, pinned INTEGER);
-CREATE INDEX holdings_of_root ON holdings(root);
-CREATE TABLE partials(root BLOB PRIMARY KEY, record BLOB, inode INTEGER, have BLOB);
-CREATE TABLE sources(kind TEXT, path TEXT, signature BLOB, root BLOB, found TEXT, PRIMARY KEY(kind, path));
-CREATE TABLE publications(kind TEXT, name TEXT, path TEXT, PRIMARY KEY(kind, name));
-"""
-
-# Tables added after the first release. They are created on open, so the format number need not change.
-LATER: Final = (
-    """CREATE TABLE IF NOT EXISTS marks(
-    kind TEXT, origin TEXT, name TEXT, mark TEXT, sequence INTEGER, PRIMARY KEY(kind, origin, name, mark))
-    WITHOUT ROWID""",
-    # Delta files: the chunks that each stores itself, and the base file that has the rest.
-    """CREATE TABLE IF NOT EXISTS changes(
-    root BLOB PRIMARY KEY, own BLOB, base BLOB, path TEXT, size INTEGER, mtime INTEGER, ctime INTEGER,
-    inode INTEGER) WITHOUT ROWID""",
-    # Overlays, by their path: the chunks that each stores itself, and the user's file that has the rest.
-    "CREATE TABLE IF NOT EXISTS overlays(root BLOB, path TEXT, own BLOB, source TEXT, UNIQUE(root, path))",
-    # Groups manifest pages that share most hashes; a page without a row is the first of its family.
-    "CREATE TABLE IF NOT EXISTS page_families(page INTEGER PRIMARY KEY, family INTEGER)",
-    "CREATE INDEX IF NOT EXISTS pages_by_family ON page_families(family)",
-    # Like `chunk_pages`, for large manifests: indexes only a sample of their hashes.
-    """CREATE TABLE IF NOT EXISTS sampled_chunks(
-    prefix INTEGER, page INTEGER, PRIMARY KEY(prefix, page)) WITHOUT ROWID""",
-    # The pages of large manifests. One with a `base` is stored as a delta of that page.
-    "CREATE TABLE IF NOT EXISTS page_chains(page INTEGER PRIMARY KEY, base INTEGER, room INTEGER)",
-    "CREATE INDEX IF NOT EXISTS pages_by_base ON page_chains(base)",
-    # The listing of each folder; for a user's own folder, also its files' signatures (`looks`).
-    "CREATE TABLE IF NOT EXISTS folders(root BLOB PRIMARY KEY, listing BLOB, looks BLOB)",
-    # The listings of superseded folders that are not deleted yet.
-    """CREATE TABLE IF NOT EXISTS old_folders(
-    path TEXT PRIMARY KEY, listing BLOB, size INTEGER, chunk_size INTEGER)""",
-    # The first 100 bytes of each database, as published (`files/sqlite_files.py`).
-    "CREATE TABLE IF NOT EXISTS headers(root BLOB PRIMARY KEY, header BLOB) WITHOUT ROWID",
-    # A few games of the database that we last published under each name (`snapshots/samples.py`).
-    """CREATE TABLE IF NOT EXISTS samples(
-    kind TEXT, name TEXT, root BLOB, sample BLOB, PRIMARY KEY(kind, name))""",
-    # What `stat` showed of a database and its journal when it had the fingerprint that `sources` stores. A
-    # release without this table changes only that fingerprint, which voids the row.
-    """CREATE TABLE IF NOT EXISTS source_states(
-    kind TEXT, path TEXT, signature BLOB, state BLOB, PRIMARY KEY(kind, path))""",
-    # The user's files that equal another author's version, each with its record (`copy_rows.py`).
-    "CREATE TABLE IF NOT EXISTS copies(path BLOB PRIMARY KEY, state BLOB, root BLOB, record BLOB)",
-    # Our listed versions of games whose files are gone (`lost_files.py`).
-    """CREATE TABLE IF NOT EXISTS lost_files(
-    kind TEXT, name TEXT, root BLOB, inode TEXT, successor TEXT, PRIMARY KEY(kind, name)) WITHOUT ROWID""",
-    "CREATE INDEX IF NOT EXISTS lost_files_by_inode ON lost_files(inode, root)",
-    # The archived rows of `records` (`archive.py`). The triggers remove an entry whose record is replaced or
-    # deleted. They are part of the file, so they also run under releases that do not know this table.
-    """CREATE TABLE IF NOT EXISTS archive(
-    key BLOB PRIMARY KEY, record BLOB UNIQUE, summary BLOB) WITHOUT ROWID""",
-    """CREATE TRIGGER IF NOT EXISTS archive_replaced AFTER INSERT ON records BEGIN
-    DELETE FROM archive WHERE record IN (SELECT hash FROM records
-        WHERE kind = NEW.kind AND origin = NEW.origin AND name = NEW.name AND sequence <= NEW.sequence);
-    END""",
-    """CREATE TRIGGER IF NOT EXISTS archive_deleted AFTER DELETE ON records BEGIN
-    DELETE FROM archive WHERE record = OLD.hash;
-    END""",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,10 +69,9 @@ def store_id(database: sqlite3.Connection) -> bytes:
     return bytes(database.execute("SELECT value FROM meta WHERE key = 'store'").fetchone()[0])
 
 
-def created_by(database: sqlite3.Connection) -> str | None:
-    """Return the release that created this index; None if that was one before 0.11.0."""
-    row = database.execute("SELECT value FROM meta WHERE key = 'created_by'").fetchone()
-    return None if row is None else str(row[0])
+def hides_own_games(database: sqlite3.Connection) -> bool:
+    """Return whether this node must not get the games that earlier data folders published under its name."""
+    return database.execute("SELECT * FROM meta WHERE key = 'hides_own_games'").fetchone() is not None
 
 
 def has_published(database: sqlite3.Connection, store: bytes) -> bool:
@@ -226,7 +151,7 @@ def certificates(database: sqlite3.Connection) -> tuple[bytes, ...]:
 
 
 def put_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequence: int) -> None:
-    """Store a flag; sequence 0 deletes it. The table keeps the name `marks` from format 1."""
+    """Store a flag; sequence 0 deletes it."""
     if sequence:
         database.execute("INSERT OR REPLACE INTO marks VALUES(?, ?, ?, ?, ?)", (*key, flag, sequence))
     else:
@@ -507,7 +432,7 @@ def last_published(database: sqlite3.Connection, kind: str, name: str) -> Record
 
 def put_sample(database: sqlite3.Connection, record: Record, sample: bytes) -> None:
     row = (record.kind, record.name, record.root, sample)
-    database.execute("INSERT OR REPLACE INTO samples VALUES(?, ?, ?, ?)", row)
+    database.execute("INSERT OR REPLACE INTO samples VALUES(?, ?, ?, ?, NULL)", row)
 
 
 def sample(database: sqlite3.Connection, record: Record) -> bytes | None:
@@ -515,6 +440,12 @@ def sample(database: sqlite3.Connection, record: Record) -> bytes | None:
     query = "SELECT sample FROM samples WHERE kind = ? AND name = ? AND root = ?"
     row = database.execute(query, (record.kind, record.name, record.root)).fetchone()
     return None if row is None else bytes(row[0])
+
+
+def has_outdated_sample(database: sqlite3.Connection, record: Record) -> bool:
+    """Return whether a migration has asked for a new sample of this version."""
+    query = "SELECT * FROM samples WHERE kind = ? AND name = ? AND root = ? AND is_outdated"
+    return database.execute(query, (record.kind, record.name, record.root)).fetchone() is not None
 
 
 def publications_from(database: sqlite3.Connection, kind: str, path: str) -> list[str]:

@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 from time import time, time_ns
 
-import msgspec
-
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content.kinds import Inspection, inspect_source
@@ -74,7 +72,7 @@ class DatabaseReader:
                 if rules.live and not reading.moved_to:
                     self._resume_following(path, stored, fingerprint)
                 return SourceRead(stored, known, Evidence.SNAPSHOT, known=True)
-        if last is not None and _lacks_fields(earlier):
+        if last is not None and self._holdings.index.read(partial(tables.has_outdated_sample, record=last)):
             earlier = self._sampled_again(last, earlier)
         if progress is not None:
             # The helper reports no intermediate progress, only start and end.
@@ -137,8 +135,8 @@ class DatabaseReader:
     def _sample_of(self, record: Record) -> bytes:
         """Return a sample of the games of our own version; empty if it had no games.
 
-        Rollbacks and versions that 0.3.0 published have no stored sample, so their copy is sampled. If that
-        is gone too, the result is a sample that no database continues.
+        If none is stored, as after a rollback, its copy is sampled. If that is gone too, the result
+        is a sample that no database continues.
         """
         holdings = self._holdings
         if (packed := holdings.index.read(partial(tables.sample, record=record))) is not None:
@@ -156,7 +154,7 @@ class DatabaseReader:
         return Sample().pack()
 
     def _sampled_again(self, record: Record, old_sample: bytes) -> bytes:
-        """Replace an older release's sample, which shows fewer deletions, if we have a full copy."""
+        """Replace an outdated sample, which shows fewer deletions, if we have a full copy."""
         for stored in self._holdings.table.stored_files(record.root):
             if stored.own is None and stored.kind is not StoredFileKind.USER:
                 with contextlib.suppress(StoreError, ArtifactRefused):
@@ -177,13 +175,6 @@ def _settled_state(path: Path) -> Signature | None:
         if main.is_settled(now) and (journal is None or journal.is_settled(now)):
             return main if journal is None else main.with_wal(journal)
     return None
-
-
-def _lacks_fields(sample: bytes) -> bool:
-    """Return whether an older release has stored this sample."""
-    with contextlib.suppress(msgspec.DecodeError):
-        return len(msgspec.msgpack.decode(sample, type=list[msgspec.Raw])) < len(Sample.__struct_fields__)
-    return False
 
 
 def _whole_size(path: Path) -> int:

@@ -346,7 +346,7 @@ def _clear_old_folders(holdings: Holdings) -> None:
     for shown, listing in holdings.index.ask(tables.old_folders).items():
         if layout.found(shown) not in known:
             holdings.old_folders.remove(layout.found(shown), listing)
-    # Earlier releases kept no such list. For older versions, our files are those in the held listing.
+    # In an older version that is not on that list, our files are those in the held listing.
     for key in holdings.index.ask(tables.folder_keys):
         path = layout.replica_path(*key)
         held = holdings.table.versions(key)

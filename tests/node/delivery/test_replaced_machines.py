@@ -11,6 +11,7 @@ import trio
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import INTERVAL
+from tests.helpers.old_formats import as_format_2
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, play
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose, replace_player
 from tests.helpers.virtual.scenarios import on, problems
@@ -350,6 +351,7 @@ async def test_trainer_that_was_replaced_before_the_upgrade_gets_no_games_of_its
     # Leave what 0.10.0 would have: replicas, but no second path.
     with closing(sqlite3.connect(b.data / "index.db")) as index, index:
         index.execute("DELETE FROM meta WHERE key = 'created_by'")
+        as_format_2(index)
     shutil.rmtree(b.work / "games")
     shutil.rmtree(b.data / "delivered")
     play(b, "all.db", "first", *OLD, "z-last")

@@ -1,8 +1,5 @@
 """A mirror copes with what 0.5.0 has published, and leaves what 0.5.0 needs. Real peers, virtual time."""
 
-import json
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from unittest.mock import patch
 
@@ -12,8 +9,6 @@ import trio
 from ringgossip.errors import OperationFailed
 from ringgossip.folders.save_manifests import SaveStatements
 from ringgossip.node import truncated_models
-from ringgossip.protocol.catalog.delivered import DeliveredPath
-from ringgossip.storage.delivery.ledger import parse_entry
 from tests.helpers.mirrors import distributed_checkpoints as distributed
 from tests.helpers.mirrors.companion_files import (
     INDEX,
@@ -83,20 +78,6 @@ async def test_rollback_brings_back_the_checksum_under_its_own_name(run: Run) ->
     await until_quiet(REST)
     listed = await run.b.peer.wait_for("models", "best.sha256", timeout=5)
     assert Path(listed.path).read_bytes() == first
-
-
-@on_peers()
-async def test_ledger_stores_a_listed_checksum_under_its_own_name(run: Run) -> None:
-    await save_with_checksum(run, "best", 100)
-    await until_quiet(REST)
-    await run.b.stop(cleanly=True)
-    rows = {}
-    for file in run.b.disk.rglob("delivered/*.db"):
-        with closing(sqlite3.connect(file)) as ledger:
-            rows.update(ledger.execute("SELECT path, entry FROM delivered"))
-    stored, parsed = DeliveredPath(*json.loads(rows["best.sha256"])), parse_entry(rows["best.sha256"])
-    assert (stored.key[2], stored.subject) == ("best.sha256", "")
-    assert (parsed.key.name, parsed.subject) == ("best", "best")
 
 
 @on_peers()

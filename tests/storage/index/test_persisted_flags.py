@@ -5,6 +5,7 @@ from pathlib import Path
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage.store import Store
+from tests.helpers.old_formats import as_format_2
 
 KEY = ArtifactKey("games", "alice", "games.db")
 OTHER = ArtifactKey("npz", "bob", "x.npz")
@@ -23,6 +24,8 @@ def test_old_index_gets_the_flags_table(tmp_path: Path) -> None:
     Store.open(tmp_path / "data").close()
     database = sqlite3.connect(tmp_path / "data" / "index.db")
     database.execute("DROP TABLE marks")
+    as_format_2(database)
+    database.commit()
     database.commit()
     database.close()
     with Store.open(tmp_path / "data") as store:

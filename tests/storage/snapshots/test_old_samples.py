@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from ringgossip.storage.store import Store
+from tests.helpers.old_formats import as_format_2
 from tests.helpers.stores import publish
 from tests.storage.sql_scripts import fill_sql, run
 
@@ -32,6 +33,7 @@ def test_deletions_are_found_that_a_sample_of_0_5_does_not_show(tmp_path: Path) 
         for name, sample in index.execute("SELECT name, sample FROM samples").fetchall():
             old = msgspec.msgpack.encode(msgspec.msgpack.decode(sample)[:FIELDS_OF_0_5])
             index.execute("UPDATE samples SET sample = ? WHERE name = ?", (old, name))
+        as_format_2(index)
     with Store.open(tmp_path / "data") as store:
         for name, deletion in CHANGES.items():
             run(tmp_path / name, deletion + fill_sql("games", "NULL, i", 10))
