@@ -51,6 +51,6 @@ def test_verdict_follows_the_worst_severity(codes: list[str], expected: str) -> 
 
 def test_problem_of_a_newer_release_is_kept_and_ordered() -> None:
     newer = Problem.read({"code": "new", "severity": "notice", "text": "a", "remedy": "b", "since": 1})
-    error, note = problem("alone", "a", "b"), problem("artifacts_lost", "a", "b")
+    error, note = problem("alone", "a", "b"), problem("disk_busy", "a", "b")
     assert sorted([note, newer, error], key=urgency) == [error, newer, note]
     assert verdict([newer]) == "healthy"

@@ -12,6 +12,7 @@ from ringgossip.identity.certificate import read_rights
 from ringgossip.kind_names import kind_or_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.settings import apply_reload
+from ringgossip.protocol.settings import rules_of
 
 DELIVERS = "deliver: [{kind: rollouts, folder: in}]\n"
 MENTIONS = [
@@ -80,9 +81,9 @@ def test_all_includes_the_names_of_flags_but_a_list_of_the_built_in_kinds_does_n
         assert b"AllKinds" not in pickle.dumps(config)
 
 
-def test_bucket_leaves_a_name_out_by_default_like_files(tmp_path):
+def test_bucket_keeps_every_kind_and_name_by_default(tmp_path):
     config = load(tmp_path, f"{DELIVERS}bucket: {{url: 's3://b-1'}}")
-    assert config.bucket.stored_kinds == ("games", "models", "npz")
+    assert rules_of(config).bucket.stored_kinds == ("games", "models", "npz", "files", "rollouts")
 
 
 def test_thirteenth_name_is_refused_with_the_reason(tmp_path):

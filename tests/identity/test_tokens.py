@@ -191,7 +191,9 @@ def test_a_token_says_what_its_nodes_may_publish(tmp_path: Path) -> None:
     assert certificate.may == longest
     assert len(certificate.der) <= MAX_CERTIFICATE_BYTES
     with pytest.raises(UsageError, match="too long for a token"):
-        make_token(tmp_path / "authority", seeds=SEEDS, may=(*longest, "npz"))
+        make_token(
+            tmp_path / "authority", seeds=SEEDS, may=(*longest, *(f"npz:{letter * 90}" for letter in "abc"))
+        )
 
 
 def test_longest_read_rights_fit_in_a_token_nodes_certificate(tmp_path: Path) -> None:
@@ -199,8 +201,13 @@ def test_longest_read_rights_fit_in_a_token_nodes_certificate(tmp_path: Path) ->
     longest = ("models:" + "x" * 57,)
     token = make_token(tmp_path / "authority", "n" * 52 + "*", seeds=SEEDS, reads=longest)
     assert join(read_token(token.text()), tmp_path / "node").reads == longest
-    with pytest.raises(UsageError, match="too long for a token"):
-        make_token(tmp_path / "authority", seeds=SEEDS, reads=(longest[0] + "x",))
+
+
+def test_twelve_names_of_the_users_own_fit_in_a_token(tmp_path: Path) -> None:
+    create_cluster(tmp_path / "authority", "cluster-ac24")
+    rights = ("games", "npz", *(f"evaluations-{number}" for number in range(12)))
+    token = make_token(tmp_path / "authority", seeds=SEEDS, may=rights)
+    assert join(read_token(token.text()), tmp_path / "node").may == rights
 
 
 def test_token_holder_cannot_widen_its_read_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

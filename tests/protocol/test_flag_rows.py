@@ -37,7 +37,7 @@ def test_each_reader_finds_only_its_own_rows() -> None:
     assert flag_rows.expiry_horizon(ROWS) == 1234
     assert flag_rows.extension_orders(ROWS) == []  # The order is malformed.
     [(member, day)] = flag_rows.remembered_members(ROWS).items()
-    assert (member.parse(), day) == ((PEER, ADDRESSES, True), 20)
+    assert (member.parse(), day) == ((PEER, ADDRESSES, True, False), 20)
     assert list(flag_rows.pending_offers(ROWS)) == [("worker", KEY, 3, 2)]
     assert flag_rows.removed_versions(ROWS) == {KEY: {"10": 2}}
     assert flag_rows.first_seen(ROWS) == {KEY: 5000}

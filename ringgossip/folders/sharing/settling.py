@@ -45,6 +45,8 @@ _OPEN_SECONDS = 120.0  # After this long, a model is published although its writ
 _REST_SECONDS = 60.0  # Linux hides further writes to a mapped page until it is written back, within 35 s.
 _REHASH_RATE = 2e6  # bytes per second; limits the rehashing of a log whose writer pauses after every line
 _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
+_NEWLY_MADE_NS = 60 * 10**9  # A save may rename its files into place well after it wrote them.
+_SAME_SAVE_SECONDS = 10.0
 _MAX_EMPTY_PATTERNS = 4096
 
 
@@ -122,9 +124,17 @@ class Seen:
         file systems the second. Nor is it a save if `cp -p` of a backup brings back the size and the mtime
         that the file had: it must not replace another trainer's newer model.
         """
+        return self.written_at > self.done_at and not (self.preexisting or self._is_as_published)
+
+    @property
+    def _is_as_published(self) -> bool:
         state = self.signature.size, self.signature.mtime
-        is_as_before = self.done is not None and state == (self.done.size, self.done.mtime)
-        return self.written_at > self.done_at and not (self.preexisting or is_as_before)
+        return self.done is not None and state == (self.done.size, self.done.mtime)
+
+    @property
+    def is_copied_over(self) -> bool:
+        """Whether a program has put a copy in its place, with the size and the mtime that it had."""
+        return self._is_as_published and not (self.is_original or self.preexisting)
 
     @property
     def is_overwritten(self) -> bool:
@@ -189,6 +199,7 @@ class Settling:
     def __init__(self, share: ShareFolder, scanner: ScanFindings) -> None:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
+        self._new_file_at = -math.inf  # the last scan that found a file that a program had just made
         self.secrets: dict[str, str] = {}  # the same, for tokens and keys, which are meant to stay
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
         self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a truncated one
@@ -405,16 +416,34 @@ class Settling:
             self.refused.pop(name, None)
             self.secrets.pop(name, None)
 
+    def is_overwritten(self, name: str) -> bool:
+        """Like `Seen.is_overwritten`, but also for a copy that belongs to a new save.
+
+        `cp -p` of a backup is no save. But a trainer may copy its `config.json` beside new weights.
+        """
+        seen = self.seen[name]
+        is_beside_new_file = self._new_file_at >= seen.since - _SAME_SAVE_SECONDS
+        return seen.is_overwritten or (seen.is_copied_over and is_beside_new_file)
+
+    def _note_write(self, name: str, signature: Signature, now: float) -> None:
+        is_restored = signature.ctime - signature.mtime >= _NEWLY_MADE_NS
+        known = self.seen[name].done
+        is_as_published = known is not None and known.mtime == signature.mtime
+        if not (is_restored or is_as_published or name in self.logs):
+            self._new_file_at = now
+
     def _observe(self, name: str, signature: Signature, now: float) -> Seen:
         """Update the state of a file that a scan has found."""
         seen = self.seen.get(name)
         if seen is None:
             seen = self.seen[name] = Seen(signature, now, scans=0)
+            self._note_write(name, signature, now)
         elif seen.signature != signature:
             if seen.done == seen.signature:
                 seen.changed_at = now
             if (signature.size, signature.mtime) != (seen.signature.size, seen.signature.mtime):
                 seen.written_at = now
+                self._note_write(name, signature, now)
                 seen.is_original &= name in self.scanner.touched
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
             seen.signature = signature

@@ -174,7 +174,7 @@ class Attempts:
             revive=self.settling.revives(name),
             inside=share.folder,
             preexisting=seen.preexisting,
-            is_overwritten=seen.is_overwritten or (seen.is_written and is_leftover),
+            is_overwritten=self.settling.is_overwritten(name) or (seen.is_written and is_leftover),
             is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
             follows_ns=None if self.records is None else self.records.follows_ns(name),
             versions=0 if reference is None else KEPT_VERSIONS,

@@ -452,6 +452,18 @@ async def test_copy_that_restores_the_mtime_is_part_of_a_save(start, a, b, p):
         await trio.sleep(60)
 
 
+@on(a=ONLY_MIRROR, b=ONLY_MIRROR, p=READER)
+async def test_backup_that_is_copied_back_replaces_no_newer_model(start, a, b, p):
+    await promote(a, p)
+    shutil.copy2(path_of(a), a.disk / "backup")
+    await trio.sleep(60)
+    await promote(b, p)
+    await trio.sleep(60)
+    shutil.copy2(a.disk / "backup", path_of(a))
+    await trio.sleep(60)
+    assert has(p, path_of(b).read_bytes())
+
+
 def advice(machine):
     found = machine.peer.status()["problems"]
     return [f"{row['text']}; {row['remedy']}" for row in found if row["code"] == "leftover_file"]

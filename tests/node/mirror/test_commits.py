@@ -110,7 +110,7 @@ async def test_empty_folder_and_what_vanished_while_down_need_expire(start, a, b
 @pair
 async def test_truncated_file_stops_only_the_commits_of_its_folder(start, a, b):
     write(a, "x/o.pt", content=archive("cut", 1000, "")[:900])
-    with pytest.raises(ArtifactRefused, match=f"committed: {a.work}/models/x/o.pt is not a complete"):
+    with pytest.raises(ArtifactRefused, match=f"committed: {a.work}/models/x/o.pt is a truncated"):
         await commit(a, "x/w")
     await commit(a, "y/w", "y/next.tmp", below="y")
     assert shown(b).keys() == {"y/w"} and not copies(a)

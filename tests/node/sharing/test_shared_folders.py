@@ -122,7 +122,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
     (shared / "con.pth").write_bytes(b"x")
     (shared / "loop").symlink_to(shared)
     (shared / "notes.txt").symlink_to("nothing")
-    (shared / "games.pth-wal").write_bytes(b"x")
+    (shared / "games.pth-wal").write_bytes(bytes.fromhex("377f0682"))
     skipped = {}
     share = ShareFolder(kind="models", folder=shared, match="*.pth*")
     found = scan_folder(share, skipped=skipped)

@@ -57,17 +57,14 @@ async def test_restarted_peer_returns_the_version_published_while_it_was_down(pe
     assert (found.sequence, found.warning) == (2, "")
 
 
-async def test_older_copy_comes_with_a_warning_but_never_against_newer_than(peer, publish) -> None:
+async def test_older_copy_is_no_answer_while_the_newest_arrives(peer, publish) -> None:
     async with peer("alice") as alice, peer("bob", alice.address, bandwidth=SLOW) as bob:
         await publish(alice, copies=1)
         await publish(alice, 20_000_000)
         await until_async(lambda: bob.artifacts()[0].sequence == 2)
-        found = await bob.wait_for("models", "model.bin", timeout=0.1)
-        assert found.sequence == 1 and "version 2 is not here" in found.warning
-        assert len(found) == 13 and Artifact.read(found.as_dict()).warning == found.warning
-        for wrong in ({"newer_than": 1}, {"origin": "carol"}):
+        for terms in ({}, {"newer_than": 1}, {"origin": "carol"}):
             with pytest.raises(TimedOut):
-                await bob.wait_for("models", "model.bin", timeout=0.1, **wrong)
+                await bob.wait_for("models", "model.bin", timeout=0.1, **terms)
 
 
 @pytest.mark.slow
@@ -83,4 +80,5 @@ async def test_wait_settles_for_the_surviving_version_when_the_author_goes(
         async with peer("carol", bob.address, want=()) as carol:
             found = await carol.wait_for("models", "model.bin", timeout=TIMEOUT)
             assert found.sequence == 1 and "no living node holds it" in found.warning
+            assert len(found) == 13 and Artifact.read(found.as_dict()).warning == found.warning
             assert carol.artifacts()[0].fallback == 1

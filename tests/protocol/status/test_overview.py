@@ -13,7 +13,6 @@ from ringgossip.protocol.status.overview import (
     Overview,
     mood,
     node_lost,
-    overview,
     problems_of,
     verdict,
 )
@@ -169,7 +168,7 @@ def poll(world: World, requester: int) -> Overview:
     peer = core(world, requester)
     give_input(world.nodes[requester], peer.poll_reports)
     world.run(0.5)
-    return overview(peer.machines.membership.members(), peer.machines.reports, world.now)
+    return peer.query.overview(world.now)
 
 
 def test_any_member_sees_other_nodes_transfers() -> None:
