@@ -16,7 +16,7 @@ import yaml
 
 import ringgossip
 from ringgossip.cli.app import COMMANDS
-from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
+from ringgossip.cli.manual_pages import PAGES, PARTS
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, key_descriptions, load_config
 from ringgossip.config.model import keys_of, leaves

@@ -14,7 +14,7 @@ import click
 
 from ringgossip._base.text import quoted
 from ringgossip.cli.app import COMMANDS, app
-from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
+from ringgossip.cli.manual_pages import PAGES, PARTS
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit
 from ringgossip.errors import UsageError
@@ -32,12 +32,9 @@ def help_command(topic: str | None, as_json: bool) -> None:
             for part in PARTS
             for name, about in PARTS[part].items()
         ]
-        # Only the JSON has the aliases: a script may look a released topic up in it.
-        pages = {row["topic"]: row for row in rows}
-        rows += [pages[name] | {"topic": alias, "alias_of": name} for alias, name in ALIASES.items()]
         emit({"topics": rows}, as_json, _list_of_topics)
         return
-    if topic in COMMANDS and topic not in ALIASES:
+    if topic in COMMANDS:
         # Accept `ringgossip help publish`, as git does.
         app.main([topic, "--help"], prog_name="ringgossip", standalone_mode=False)
         return
@@ -50,14 +47,13 @@ def help_command(topic: str | None, as_json: bool) -> None:
 
 def page(topic: str) -> str:
     """Return the Markdown of one page. For an unknown topic, raise `UsageError` with the closest match."""
-    topic = ALIASES.get(topic, topic)
     if topic not in PAGES:
         if mentions := _pages_with(topic):
             raise UsageError(f"there is no page about {topic!r}; it is mentioned in {', '.join(mentions)}")
-        close = difflib.get_close_matches(topic, [*PAGES, *ALIASES, *COMMANDS], n=1, cutoff=0.5)
+        close = difflib.get_close_matches(topic, [*PAGES, *COMMANDS], n=1, cutoff=0.5)
         hint = "`ringgossip help` lists them all"
         if close:
-            hint = f"did you mean {ALIASES.get(close[0], close[0])!r}?"
+            hint = f"did you mean {close[0]!r}?"
         raise UsageError(f"there is no page about {topic!r}; {hint}")
     text = _source(topic)
     # Strip HTML comments: they are directives for the tests that run the examples.
@@ -77,7 +73,7 @@ def _source(topic: str) -> str:
 
 def _pages_with(word: str) -> list[str]:
     """Return the three pages that use a word most often, unless it is nearly the name of one."""
-    if difflib.get_close_matches(word, [*PAGES, *ALIASES, *COMMANDS], cutoff=0.8):
+    if difflib.get_close_matches(word, [*PAGES, *COMMANDS], cutoff=0.8):
         return []
     pattern = re.compile(rf"\b{re.escape(word)}\b", re.IGNORECASE)
     counts = Counter(topic for topic in PAGES for _ in pattern.finditer(_source(topic)))
