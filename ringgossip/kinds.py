@@ -25,7 +25,7 @@ from dataclasses import KW_ONLY, dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from ringgossip._base.quoting import quoted
+from ringgossip._base.text import quoted
 from ringgossip.errors import UsageError
 from ringgossip.strategies import PLANS
 

@@ -207,7 +207,7 @@ def test_one_helper_does_all_quoting() -> None:
     quoting = [
         path.name for path in sources if re.search(rb"shlex(\.| import )(quote|join)", path.read_bytes())
     ]
-    assert quoting == ["quoting.py"]
+    assert quoting == ["text.py"]
 
 
 @pytest.mark.parametrize("name", [_COMPUTED, "$(echo x);*.db", "--all", "-x y"])

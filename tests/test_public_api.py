@@ -58,18 +58,8 @@ def test_star_import_brings_exactly_the_public_names() -> None:
     assert set(space) - {"__builtins__"} == set(ringgossip.__all__)
 
 
-def test_imports_of_the_first_release_work() -> None:
-    from ringgossip.config import KINDS, STRATEGIES, plural_kind
-    from ringgossip.simulation.checks import PromiseBroken
-
-    assert KINDS == ("games", "models", "npz")
-    assert STRATEGIES == ("hybrid", "ephemeral", "broadcast", "auto")
-    assert plural_kind("checkpoint") == "models"
-    assert issubclass(PromiseBroken, AssertionError)
-
-
 def test_result_tuples_keep_their_length() -> None:
     """Programs unpack them, so a new field must be an attribute only."""
-    from ringgossip.artifacts import Artifact, Receipt
+    from ringgossip.results import Artifact, Receipt
 
     assert (len(Receipt._fields), len(Artifact._fields)) == (8, 13)

@@ -5,7 +5,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from ringgossip._base.quoting import quoted
+from ringgossip._base.text import quoted
 
 # What `join` and `start` keep in the data folder.
 CREDENTIALS = "credentials"

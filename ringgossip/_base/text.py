@@ -1,9 +1,8 @@
 """Format sizes, rates, durations, lists and untrusted names for display."""
 
 import datetime as dt
+import shlex
 from collections.abc import Sequence
-
-from ringgossip._base.quoting import quoted as quoted
 
 # --- untrusted text -------------------------------------------------------------------------------
 # A name or path may contain control characters that a terminal or browser interprets. For example, U+202E
@@ -99,6 +98,12 @@ def utc_text(seconds: float) -> str:
 
 
 # --- advised commands -----------------------------------------------------------------------------
+# Users paste such commands into a shell, often as root, and any member can publish a name like `$(reboot).db`.
+
+
+def quoted(*words: object) -> str:
+    """Return these words as a shell must get them. Every computed part of a command passes through here."""
+    return shlex.join(map(str, words))
 
 
 def command_for(verb: str, kind: str, name: str, *options: object) -> str:

@@ -60,7 +60,7 @@ def _words_of(flags: Sequence[FolderFlag]) -> list[str]:
 
 def dropped_flags(config: "PeerConfig") -> list[str]:
     """Return the words of the previous start's folder flags that have no equivalent in `config`."""
-    from ringgossip.config.loading import has_folder
+    from ringgossip.config.folder_flags import has_folder
 
     folders: list[str] = []
     lacking = []
@@ -106,7 +106,7 @@ def with_earlier_folders(words: list[str], config: "PeerConfig") -> list[str]:
 def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "PeerConfig":
     """Add the folder flags of the last command; if a peer runs and has this `status`, those that it uses."""
     from ringgossip.config import DeliverRule, ShareFolder
-    from ringgossip.config.loading import with_folders
+    from ringgossip.config.folder_flags import with_folders
 
     flags = last_folder_flags(config.data)
     if status is not None and "folders" in status:

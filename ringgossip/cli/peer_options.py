@@ -140,7 +140,7 @@ def folder_flags(
 
 def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each flag whose folder has only entries with a `match:`, which replace the flag."""
-    from ringgossip.config.loading import has_folder
+    from ringgossip.config.folder_flags import has_folder
     from ringgossip.filters import globs_of
 
     for key, done in (("share", "shared from"), ("deliver", "delivered to")):

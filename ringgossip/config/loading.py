@@ -24,8 +24,7 @@ from ringgossip.config.environment import (
     slips,
     variables_of,
 )
-from ringgossip.config.folder_flags import has_folder as has_folder  # Releases import it from here.
-from ringgossip.config.folder_flags import with_folders as with_folders
+from ringgossip.config.folder_flags import with_folders
 from ringgossip.config.hints import braces
 from ringgossip.config.merging import Flags, Variables, merge_hosts_file, merge_node_yaml
 from ringgossip.config.named_kinds import check_kinds

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ringgossip._base.quoting import quoted
+from ringgossip._base.text import quoted
 from ringgossip.config.environment import FromEnvironment, top_keys, variables_of
 from ringgossip.config.hints import empty_matches
 from ringgossip.config.model import IS_MISSING, Invalid, InvalidValue, KeyPath, block, dotted, leaves

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
-from ringgossip._base.quoting import quoted
+from ringgossip._base.text import quoted
 from ringgossip.errors import CredentialsError
 
 # --- writing ----------------------------------------------------------------------------------

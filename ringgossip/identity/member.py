@@ -29,9 +29,6 @@ class MemberMetadata:
     zone: str = ""  # where it is; empty if its node.yaml does not say, or its release has no zones
 
 
-MemberFacts = MemberMetadata  # A running program of an earlier release imports this name late.
-
-
 class MemberState(StrEnum):
     """What we believe of a member, in the order of the numbers on the wire."""
 

@@ -200,11 +200,6 @@ class AcceptBody:
     hash: bytes
     span: tuple[int, ...] = ()  # the length of each chunk, if there are several
 
-    @property
-    def run(self) -> tuple[int, ...]:
-        """The released name of `span`, which users' experiments read in `checks.watch`."""
-        return self.span
-
     def split(self) -> "list[AcceptBody]":
         """Return one body for each chunk."""
         hashes = (self.hash[at : at + HASH_BYTES] for at in range(0, len(self.hash), HASH_BYTES))
@@ -911,10 +906,3 @@ class Restored:
     disk: DiskUse | None = None  # usage at startup; None if unknown
     history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
     archive: ArchiveStore | None = None  # the ended records that `records` leaves out
-
-
-# The names of 0.11.0 and older, which users' experiments pass to `checks.watch`.
-Knock = DialBack
-Remember = PersistFlag
-Spent = BudgetUsed
-Tell = Emit

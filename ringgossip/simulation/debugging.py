@@ -21,7 +21,6 @@ from ringgossip.simulation.kernel import EVENT, FAULT, KIND_NAMES, NOBODY, VERB,
 from ringgossip.simulation.stories.running import Progress, Promise, Run, run_story
 from ringgossip.simulation.stories.schema import files_of, read_story
 from ringgossip.simulation.stories.story import EVENT_NAMES, Story
-from ringgossip.wire import messages
 from ringgossip.wire.messages import TAGS
 
 # --- traces -----------------------------------------------------------------------------------
@@ -89,9 +88,6 @@ def _times(value: str) -> tuple[float, float]:
 
 
 def _word(value: str) -> str:
-    message = vars(messages).get(value)
-    if isinstance(message, type) and message in TAGS:
-        value = message.__name__  # It may be the name of an earlier release.
     known = [*KIND_NAMES, *(kind.__name__ for kind in TAGS), *EVENT_NAMES]
     if value not in known:
         close = (

@@ -990,15 +990,3 @@ MESSAGES: dict[int, type[Message]] = {
 }
 
 TAGS: dict[type[Message], int] = {message: tag for tag, message in MESSAGES.items()}
-
-# The names of 0.11.0 and older, which users' experiments pass to `checks.watch` and `simulate --only`.
-BridgeOffered = RelayOffered
-BridgeWanted = RelayWanted
-Cards = Metadata
-CardsWanted = MetadataWanted
-KnockWanted = DialBackWanted
-Knocked = DialBackResult
-PlaceWanted = SharedPathWanted
-Placed = SharedPath
-SignalTold = SignalForwarded
-Vouch = IndirectAck

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from ringgossip.artifacts import Artifact
 from ringgossip.cli import main
 from ringgossip.errors import OperationFailed
+from ringgossip.results import Artifact
 from tests.helpers.facts import Saying, says
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
 from tests.helpers.waiting import TIMEOUT, until

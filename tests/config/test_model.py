@@ -20,7 +20,8 @@ NEW_KEY = '    burst: int = key(whole(1, 9), "a key for this test", default=2, r
 PROGRAM = """
 import sys, trio
 from pathlib import Path
-from ringgossip.config import PeerConfig, knobs, load_config
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.config.settings import key_descriptions
 from ringgossip.errors import UsageError
 from ringgossip.node.opening import open_runtime_peer
 
@@ -37,7 +38,7 @@ for attempt in (
         attempt()
     except UsageError as error:
         print(error)
-print([knob.default for knob in knobs() if knob.key == "burst"])
+print([key.default for key in key_descriptions() if key.key == "burst"])
 
 async def main():
     async with open_runtime_peer(load("", RINGGOSSIP_BURST="3")) as peer:

@@ -89,23 +89,9 @@ def test_selection_filters_the_trace(story: Story) -> None:
     ]
 
 
-def test_released_names_of_messages_and_effects_can_be_imported() -> None:
-    from ringgossip.protocol.core import Emit, Tell
-    from ringgossip.wire.messages import Cards, Metadata
-
-    assert (Cards, Tell) == (Metadata, Emit)
-
-
-def test_span_of_a_body_keeps_its_released_name() -> None:
-    from ringgossip.protocol.core import AcceptBody
-
-    assert AcceptBody(b"peer", 1, b"root", 0, 7, b"hashes", span=(3, 4)).run == (3, 4)
-
-
-@pytest.mark.parametrize(("released", "name"), [("Cards", "Metadata"), ("Vouch", "IndirectAck")])
-def test_selection_takes_the_released_name_of_a_message(released: str, name: str) -> None:
-    trace = Selection([f"kind={released}"], ["a"])
-    lines = [(0.0, 0, 0, 0, f"receive({message}(1)) -> []") for message in (name, "Ping")]
+def test_selection_takes_the_name_of_a_message() -> None:
+    trace = Selection(["kind=Metadata"], ["a"])
+    lines = [(0.0, 0, 0, 0, f"receive({message}(1)) -> []") for message in ("Metadata", "Ping")]
     for line in lines:
         trace.append(line)
     assert list(trace) == lines[:1]

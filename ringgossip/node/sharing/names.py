@@ -14,7 +14,7 @@ from ringgossip._base import disks
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.config.loading import has_folder
+from ringgossip.config.folder_flags import has_folder
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.events import ArtifactAnnounced, Event

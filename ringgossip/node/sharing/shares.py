@@ -11,7 +11,7 @@ import trio
 
 from ringgossip._base.text import names_text
 from ringgossip.config import ShareFolder
-from ringgossip.config.loading import has_folder
+from ringgossip.config.folder_flags import has_folder
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.folders.mirror.save_report import guesses, saves_to_json

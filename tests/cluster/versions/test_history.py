@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from ringgossip.artifacts import Artifact
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.results import Artifact
 from tests.helpers.checkpoints import checkpoint
 from tests.helpers.cluster import Cluster, Node, everywhere
 from tests.helpers.forked import run_command

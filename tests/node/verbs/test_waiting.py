@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from ringgossip.artifacts import Artifact
 from ringgossip.config import Bandwidth, PeerConfig
 from ringgossip.config.settings import DiskRules
 from ringgossip.errors import TimedOut
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.replicas.redundancy import lost_versions
+from ringgossip.results import Artifact
 from tests.helpers.waiting import TIMEOUT, until_async
 
 pytestmark = pytest.mark.trio
