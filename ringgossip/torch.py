@@ -30,8 +30,8 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, Final
 
-from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
+from ringgossip._base.replacing import replacing
 from ringgossip.client import Client
 from ringgossip.content.chunks import Readable, hash_stream
 from ringgossip.content.manifest import Manifest
@@ -202,8 +202,7 @@ def _save(saving: Saving, line: _Line, state: list[Any], path: Path, publish: "p
 def _write(state: Any, path: Path) -> None:
     """Write `state` to a temporary file, fsync it and rename it to `path`."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f".{path.name}.new")
-    try:
+    with replacing(path) as temporary:
         if path.suffix == ".safetensors":
             from safetensors.torch import save_file
 
@@ -212,12 +211,6 @@ def _write(state: Any, path: Path) -> None:
             import torch
 
             torch.save(state, temporary)
-        with temporary.open("rb") as file:
-            sync_file(file.fileno())
-        temporary.replace(path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
 
 
 def _copied(state: Any) -> Any:

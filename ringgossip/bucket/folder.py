@@ -12,6 +12,7 @@ from typing import Final
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.paths import exists, is_dir, is_file
+from ringgossip._base.replacing import replacing
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused
 
 _UNFINISHED: Final = "unfinished"  # the folder of files that are being written
@@ -52,16 +53,11 @@ class FolderBackend:
             path, scratch = self._inside(key), self._inside(f"{_UNFINISHED}/{os.urandom(16).hex()}")
             scratch.parent.mkdir(exist_ok=True)
             self._remove_abandoned(scratch.parent)
-            try:
+            with replacing(path, scratch):
                 with scratch.open("xb") as file:
                     file.writelines(data)
-                    file.flush()
-                    sync_file(file.fileno())
                 created = [folder for folder in path.parents if not exists(folder)]
                 path.parent.mkdir(parents=True, exist_ok=True)
-                scratch.replace(path)
-            finally:
-                scratch.unlink(missing_ok=True)
             for entry in (path, *created):
                 _sync_folder(entry.parent)
 

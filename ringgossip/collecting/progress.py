@@ -15,6 +15,7 @@ from typing import Any, Final
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import SQLITE_FULL_SYNC, sync_file
 from ringgossip._base.paths import exists
+from ringgossip._base.replacing import replacing
 from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
 from ringgossip.collecting.games import CHANGED, WAITING
 from ringgossip.collecting.source import Anchors
@@ -246,10 +247,8 @@ class Sequences:
         """Record a number durably. Call this before any reader can see it."""
         numbers = self._read()
         if sequence > numbers.get(name, 0):
-            new = self._path.with_name(f".{self._path.name}.new")
-            new.write_text(json.dumps(numbers | {name: sequence}))
-            sync(new)
-            new.replace(self._path)
+            with replacing(self._path) as new:
+                new.write_text(json.dumps(numbers | {name: sequence}))
             sync(self._path.parent)
 
 

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
+from ringgossip._base.replacing import replacing
 from ringgossip._base.text import quoted
 from ringgossip.errors import CredentialsError
 
@@ -38,8 +39,8 @@ def write_atomic(path: Path, content: bytes, mode: int, authority: Path | None =
     `authority` is the folder whose key signed the content: see `_give_to_owner`.
     """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
-    try:
+    with replacing(path, temporary, sync=False):
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
         with os.fdopen(descriptor, "wb") as file:
             with contextlib.suppress(OSError):  # Some volumes have no modes; see `ignores_modes`.
                 os.fchmod(descriptor, mode)
@@ -47,11 +48,7 @@ def write_atomic(path: Path, content: bytes, mode: int, authority: Path | None =
                 _give_to_owner(descriptor, path.parent, authority)
             file.write(content)
             file.flush()
-            sync_file(descriptor)
-        temporary.rename(path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
+            sync_file(descriptor)  # The file may be another user's by now, so we do not open it again.
     sync_folder(path.parent)
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import ringgossip
+from ringgossip._base.replacing import replacing
 from ringgossip.cli.output import emit, note, table
 from ringgossip.cli.simulate.seeds import INTERRUPTED, ProgressPrinter
 from ringgossip.config.checks import did_you_mean
@@ -115,12 +116,10 @@ class Results:
     def _write(self, path: Path) -> None:
         """Rewrite the file with all rows sorted, and reopen it for appending."""
         rows = [row for values in sorted(self._rows, key=_order) for row in self.of(values)]
-        beside = path.with_name(f"{path.name}.part")
-        with beside.open("w", encoding="utf-8", newline="") as file:
+        with replacing(path, sync=False) as new, new.open("w", encoding="utf-8", newline="") as file:
             writer = csv.DictWriter(file, self._columns)
             writer.writeheader()
             writer.writerows(rows)
-        beside.replace(path)
         self._file = path.open("a", encoding="utf-8", newline="")
 
     def add(self, values: Sequence[Any], outcome: Outcome) -> None:

@@ -20,6 +20,7 @@ from typing import Final
 
 from ringgossip._base.log import log
 from ringgossip._base.paths import exists
+from ringgossip._base.replacing import replacing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
 from ringgossip.folders.delivery.replaced import first_path
@@ -102,12 +103,11 @@ class MissingLabels:
         return _Outcome.LABELLED
 
     def _write_list(self, listed: dict[str, DeliveredPath]) -> None:
-        new = self._folder / f"{_LIST}.tmp"
         try:
-            new.unlink(missing_ok=True)
-            # A program may load whichever file of the folder is the newest.
-            write_file(new, json.dumps([self._ledger_file.stem, listed]).encode(), _OLDEST * 10**9)
-            new.replace(self._folder / _LIST)
+            with replacing(self._folder / _LIST, self._folder / f"{_LIST}.tmp", sync=False) as new:
+                new.unlink(missing_ok=True)
+                # A program may load whichever file of the folder is the newest.
+                write_file(new, json.dumps([self._ledger_file.stem, listed]).encode(), _OLDEST * 10**9)
         except OSError as error:
             if not self._has_warned:
                 harm = "if the data folder is lost, old models block new ones"
