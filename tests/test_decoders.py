@@ -44,8 +44,6 @@ def mistyped(value: object) -> Iterator[object]:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_decoder_accepts_samples_and_raises_only_its_error(table: dict[str, Decoder], name: str) -> None:
-    if name not in table:
-        pytest.skip("this Python has no zstd")
     decoder = table[name]
 
     @settings(max_examples=150)

@@ -25,14 +25,6 @@ MAX_FILE_BYTES = 1024 * 1024
 MAX_VALUES = 20_000
 MAX_DEPTH = 50
 
-# The other encodings that YAML allows, by byte-order mark. Notepad and PowerShell write UTF-16.
-_MARKED = (
-    (codecs.BOM_UTF32_LE, "utf-32"),  # Tested first, because this mark starts with the UTF-16 mark.
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-
 # typographic quotes, as word processors insert them
 _CURLY = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 
@@ -114,8 +106,8 @@ def read_document(path: Path) -> Document:
 
 
 def decoded(raw: bytes, path: Path) -> str:
-    """Decode a file by its byte-order mark, or as UTF-8. Raises `ConfigError` if that fails."""
-    encoding = next((name for mark, name in _MARKED if raw.startswith(mark)), "utf-8-sig")
+    """Decode UTF-8, or the UTF-16 that Notepad and PowerShell write. Raises `ConfigError` if that fails."""
+    encoding = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     try:
         return raw.decode(encoding)
     except UnicodeDecodeError as error:

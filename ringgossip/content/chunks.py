@@ -1,13 +1,18 @@
 """Split files into chunks, hash them, and compress them for transfer."""
 
+import sys
 from collections.abc import Callable
 from functools import cache
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NewType, Protocol
 
 from blake3 import blake3
 
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, UsageError
+
+if sys.version_info >= (3, 14):
+    from compression import zstd as zstd
+else:
+    from backports import zstd as zstd
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -139,19 +144,6 @@ def hash_stream(source: Readable | Callable[[memoryview], int | None], size: int
 # use before decompression starts. The result is verified against the chunk's hash. Sources: RFC 8878; zstd's
 # manual, `ZSTD_CCtx_refPrefix`.
 
-
-def _find_zstd() -> Any:
-    """Return the standard library's zstd module or its backport, or None if neither is installed."""
-    for name in ("compression.zstd", "backports.zstd"):
-        try:
-            return import_module(name)
-        except ImportError:
-            continue
-    return None
-
-
-zstd: Any = _find_zstd()
-
 # Chunks of at least this many bytes use zstd level 3. For 64 KiB, level 1 is as good.
 _LARGE: Final = 2**18
 _LEVEL, _LEVEL_OF_LARGE = 1, 3
@@ -167,7 +159,7 @@ MIN_GAIN: Final = 1 / 16  # Fraction of the chunk; a smaller saving is not worth
 
 def can_compress() -> bool:
     """Return whether zstd is available."""
-    return zstd is not None
+    return True
 
 
 def looks_compressed(body: memoryview) -> bool:
@@ -180,7 +172,7 @@ def compress(chunk: memoryview, base: memoryview | None = None, least_gain: floa
 
     Returns None unless that saves the fraction `least_gain` of the chunk's length, and at least 1/16.
     """
-    if zstd is None or not chunk:
+    if not chunk:
         return None
     least_gain = max(least_gain, MIN_GAIN)
     if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk, least_gain):
@@ -216,13 +208,11 @@ def decompress(frame: memoryview, length: int, base: memoryview | None = None) -
 
     A wrong `base` may go unnoticed here; the caller's hash check catches it.
     """
-    if zstd is None:
-        raise PeerMisbehaved("sent a compressed chunk that was not requested")
     try:
         announced = zstd.get_frame_info(frame).decompressed_size
         if announced != length:
             raise PeerMisbehaved(f"sent a frame of {announced} bytes for a chunk of {length}")
-        options = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
+        options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
         decompressor = zstd.ZstdDecompressor(_prefix(base), options)
         chunk: bytes = decompressor.decompress(frame, length + 1)
     except zstd.ZstdError as problem:

@@ -47,7 +47,7 @@ def is_xor(body: bytes | memoryview) -> bool:
 def is_dense(chunk: memoryview, base: memoryview) -> bool:
     """Return whether a sample shows a dense update, for which a zstd delta need not be tried."""
     length = len(chunk)
-    if zstd is None or not _MIN_DENSE_BYTES <= length <= len(base):
+    if not _MIN_DENSE_BYTES <= length <= len(base):
         return False
     new, old = _sample(chunk, length), _sample(base, length)
     changes = _xor(new, old)
@@ -63,7 +63,7 @@ def is_dense(chunk: memoryview, base: memoryview) -> bool:
 def encode(chunk: memoryview, base: memoryview | None, limit: float) -> bytes | None:
     """Encode `chunk` in the best mode for a sample; return None unless that takes under `limit` bytes."""
     length = len(chunk)
-    if zstd is None or limit <= _MIN_LIMIT * length or length < _PIECES * _MIN_PIECE:
+    if limit <= _MIN_LIMIT * length or length < _PIECES * _MIN_PIECE:
         return None
     samples = {0: _sample(chunk, length)}
     if base:
@@ -116,7 +116,7 @@ def _frame(data: bytearray, width: int) -> bytes:
     """Compress the planes of `data`. Each ends a zstd block, so that no two share a Huffman table."""
     # Chance matches in a plane cost more than its literals, so use the smallest match table. Runs remain.
     parameter = zstd.CompressionParameter
-    options = {parameter.compression_level: 1, parameter.min_match: 7, parameter.hash_log: 6}
+    options: dict[int, int] = {parameter.compression_level: 1, parameter.min_match: 7, parameter.hash_log: 6}
     compressor = zstd.ZstdCompressor(options=options)
     compressor.set_pledged_input_size(len(data))
     blocks = [compressor.compress(data[plane::width], compressor.FLUSH_BLOCK) for plane in range(width)]

@@ -235,7 +235,7 @@ def test_a_mistake_in_a_variable_names_the_variable(text: str, said: str) -> Non
     )
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
 def test_encoding_is_detected_from_the_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     text = SMALL + "provider: Zoë\r\n"
     path = tmp_path / "node.yaml"

@@ -14,9 +14,6 @@ from ringgossip.content import chunks
 from ringgossip.content.chunks import compress, decompress, zstd
 from ringgossip.errors import PeerMisbehaved
 
-if not chunks.can_compress():
-    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
-
 KIB = 1024
 
 
@@ -139,14 +136,6 @@ def test_damage_never_yields_more_than_the_chunk(draw: random.Random, changes: i
         assert len(decompress(memoryview(frame), 64 * KIB)) == 64 * KIB
     except PeerMisbehaved:
         pass
-
-
-def test_without_zstd_chunks_stay_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(chunks, "zstd", None)
-    assert not chunks.can_compress()
-    assert compress(memoryview(words(64 * KIB))) is None
-    with pytest.raises(PeerMisbehaved, match="not requested"):
-        decompress(memoryview(GOOD), 64 * KIB)
 
 
 def test_random_data_is_skipped_and_partly_empty_data_is_compressed(monkeypatch):

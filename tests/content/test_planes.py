@@ -11,9 +11,6 @@ from ringgossip.content import chunks, planes
 from ringgossip.errors import PeerMisbehaved
 from tests.helpers.floats import versions
 
-if not chunks.can_compress():
-    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
-
 LENGTH = 2**18
 
 

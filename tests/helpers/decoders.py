@@ -168,21 +168,18 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             ),
         ),
     }
-    frame = chunks.compress(chunk) if chunks.can_compress() else None
-    if frame is not None:
-        found["compressed chunk"] = Decoder(
-            lambda data: chunks.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
-        )
-        noise = memoryview(hashlib.shake_128().digest(len(chunk)))
-        halves, singles = (bytes(b * (i % n > 0) for i, b in enumerate(noise)) for n in (2, 4))
-        bodies = [
-            planes.encode(memoryview(each), noise, len(chunk)) for each in (halves, singles, noise, chunk)
-        ]
-        found["byte planes"] = Decoder(
-            lambda data: planes.decode(memoryview(data), len(chunk), noise),
-            PeerMisbehaved,
-            tuple(filter(None, bodies)),
-        )
+    frame = chunks.compress(chunk)
+    found["compressed chunk"] = Decoder(
+        lambda data: chunks.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
+    )
+    noise = memoryview(hashlib.shake_128().digest(len(chunk)))
+    halves, singles = (bytes(b * (i % n > 0) for i, b in enumerate(noise)) for n in (2, 4))
+    bodies = [planes.encode(memoryview(each), noise, len(chunk)) for each in (halves, singles, noise, chunk)]
+    found["byte planes"] = Decoder(
+        lambda data: planes.decode(memoryview(data), len(chunk), noise),
+        PeerMisbehaved,
+        tuple(filter(None, bodies)),
+    )
     return found
 
 

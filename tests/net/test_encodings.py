@@ -15,9 +15,6 @@ from ringgossip.net.outbox import Outbox
 from ringgossip.protocol.core import SendChunk
 from tests.helpers.floats import versions
 
-if not chunks.can_compress():
-    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
-
 MIB = 2**20
 OLD_PEER = SendChunk(bytes(16), 1, bytes(32), 0, MIB, compress=True, base=b"b" * 32)
 FAST_LINK = replace(OLD_PEER, accepts_planes=True)

@@ -7,12 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from ringgossip.content.chunks import can_compress, decompress, hash_bytes
+from ringgossip.content.chunks import decompress, hash_bytes
 from ringgossip.net import reverse_deltas
 from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.protocol.core import SendChunk
-
-pytestmark = pytest.mark.skipif(not can_compress(), reason="zstd is not installed")
 
 
 def versions(count: int) -> list[bytes]:

@@ -11,9 +11,6 @@ from ringgossip.storage.store import Store
 from tests.helpers.floats import versions
 from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
-if not chunks.can_compress():
-    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
-
 OLD = content(2 * MIB + 1000)
 NEW = OLD[:100] + b"new bytes" + OLD[109 : 2 * MIB + 900] + bytes(MIB)
 
