@@ -1,7 +1,6 @@
 """The events that a peer emits to its application, each a frozen dataclass.
 
 `peer.listen()` yields them in order. Events carry no timestamps. Artifacts are named `kind/origin/name`.
-If you add a field to a released event, name it in `api/event_messages.py`.
 """
 
 import re

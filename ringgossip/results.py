@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ringgossip._base.compat import Self
-from ringgossip._base.result_types import LikeDataclass, Result
+from ringgossip._base.result_types import HasJson, Result
 from ringgossip.identity import Address, PeerId
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class _ArtifactFields(NamedTuple):
     newer_by: str = ""  # the node that published this name later; `wait_for` returns that node's version
 
 
-class Artifact(_ArtifactFields, LikeDataclass):
+class Artifact(_ArtifactFields, HasJson):
     """An artifact as this peer knows it. `root` is in hex; `path` is None unless it is readable locally."""
 
     # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
@@ -107,7 +107,7 @@ class _VersionFields(NamedTuple):
     holders: tuple[str, ...]
 
 
-class Version(_VersionFields, LikeDataclass):
+class Version(_VersionFields, HasJson):
     """One version of a name that living members hold; `published_at` is None for authors before 0.3.0."""
 
     # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
@@ -142,7 +142,7 @@ class _ReceiptFields(NamedTuple):
     snapshot_seconds: float = 0.0  # time spent reading a live database; not sent to other processes
 
 
-class Receipt(_ReceiptFields, LikeDataclass):
+class Receipt(_ReceiptFields, HasJson):
     """The replication status of a published version.
 
     `holders` have confirmed a verified, fsynced copy; `missing` have not. `copies` counts the holders,
@@ -215,31 +215,6 @@ class CommitReceipt(NamedTuple):
         }
 
 
-class Retired(tuple[str, int]):
-    """The result of `retire` on an opened peer: the plain pair of 0.2.0, with names for its items."""
-
-    __slots__ = ()
-
-    @property
-    def node(self) -> str:
-        """The retired node's name."""
-        return self[0]
-
-    @property
-    def generation(self) -> int:
-        """The generation up to which the node is retired."""
-        return self[1]
-
-    @classmethod
-    def read(cls, data: Mapping[str, Any]) -> "Retired":
-        """Build the result from the output of `as_dict`."""
-        return cls((data["node"], data["generation"]))
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the result as JSON-compatible data."""
-        return {"node": self.node, "generation": self.generation}
-
-
 # --- dicts with attributes ------------------------------------------------------------------------
 
 
@@ -266,8 +241,8 @@ class Extended(Result):
     too_old: list[str]
 
 
-class RetiredDict(Result):
-    """The result of `retire` on a client. One type cannot unpack both as a dict and as `Retired` does."""
+class Retired(Result):
+    """The result of `retire`: a node's name, and the generation up to which it is retired."""
 
     node: str
     generation: int

@@ -33,7 +33,7 @@ FLOORS = (
     ("config",),
     ("content",),
     ("results",),
-    ("artifacts", "wire"),
+    ("wire",),
     ("protocol",),
     ("folders",),
     ("net", "storage", "collecting", "bucket"),

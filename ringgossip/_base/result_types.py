@@ -1,40 +1,16 @@
-"""Base classes for the API's results, which behave like every type that a release has returned for them.
+"""Base classes for the results of the API."""
 
-The client of 0.2.0 returned dicts and named tuples; an opened peer returned frozen dataclasses. A `Result` is
-the dict, with the dataclass's fields as typed attributes. `dataclasses` is imported only when a program
-passes a result to one of its functions, because it would add half to the client's import time.
-"""
-
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, ClassVar, get_origin
 
 from ringgossip._base.compat import Self, dataclass_transform
 
 
-class _FromDataclass:
-    """A class attribute whose value comes from an equivalent dataclass, which is built on first use."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-        self._values: dict[type, Any] = {}
-
-    def __get__(self, instance: object, owner: Any) -> Any:
-        if owner not in self._values:
-            from dataclasses import make_dataclass
-
-            fields = getattr(owner, "_fields", ())
-            equivalent = make_dataclass(owner.__name__, fields, frozen=True, repr=False)
-            self._values[owner] = getattr(equivalent, self._name)
-        return self._values[owner]
-
-
-class LikeDataclass:
-    """Makes `asdict`, `astuple`, `fields` and `replace` of `dataclasses` accept a class with `_fields`."""
+class HasJson:
+    """A result whose `as_dict` gives its JSON object. PyYAML finds results by this class."""
 
     __slots__ = ()
-    __dataclass_fields__: ClassVar[Any] = _FromDataclass()
-    __dataclass_params__: ClassVar[Any] = _FromDataclass()
 
 
 @cache
@@ -53,12 +29,12 @@ def register_with_yaml() -> None:
     while pending:
         representer = pending.pop()
         if representer is yaml.representer.SafeRepresenter or "yaml_multi_representers" in vars(representer):
-            representer.add_multi_representer(LikeDataclass, represent)
+            representer.add_multi_representer(HasJson, represent)
         pending += representer.__subclasses__()
 
 
 @dataclass_transform(frozen_default=True)
-class Result(LikeDataclass, dict[str, Any]):
+class Result(HasJson, dict[str, Any]):
     """A JSON object whose annotated keys are also read-only attributes. Subclass it like a dataclass.
 
     A field annotated as a tuple is a list in the JSON. `keys={"field": "key"}` in the class statement gives
@@ -94,6 +70,10 @@ class Result(LikeDataclass, dict[str, Any]):
         return property(get)
 
     def __init__(self, *values: Any, **named: Any) -> None:
+        if len(values) == 1 and isinstance(values[0], Iterator):
+            # A program keeps a result in its own dataclass, and `asdict` copies each dict from its items.
+            super().__init__(values[0])
+            return
         given = {**self._defaults, **dict(zip(self._fields, values)), **named}
         if len(values) > len(self._fields) or given.keys() != self._keys.keys():
             raise TypeError(f"{type(self).__name__} takes {', '.join(self._fields)}")

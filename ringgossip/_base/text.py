@@ -98,7 +98,7 @@ def utc_text(seconds: float) -> str:
 
 
 # --- advised commands -----------------------------------------------------------------------------
-# Users paste such commands into a shell, often as root, and any member can publish a name like `$(reboot).db`.
+# Users paste these into a shell, often as root, and any member can publish a name like `$(reboot).db`.
 
 
 def quoted(*words: object) -> str:

@@ -84,7 +84,7 @@ def _decode_config(text: str) -> object:
     except Exception:
         config = None
     if not isinstance(config, PeerConfig):
-        raise ValueError("must be a PeerConfig of the peer's ringgossip version, or of an earlier one")
+        raise ValueError("must be a PeerConfig of the peer's release: after an upgrade, restart your program")
     return config
 
 

@@ -21,7 +21,6 @@ from ringgossip.api.preloading import preload
 from ringgossip.api.verbs import Verbs
 from ringgossip.errors import PeerGone, TimedOut, UsageError
 from ringgossip.identity import Address
-from ringgossip.results import RetiredDict
 from ringgossip.wire.control import unpack_error
 
 if TYPE_CHECKING:
@@ -70,10 +69,6 @@ class Client(Verbs):
         self._silence_timeout = patience
         self._idle: list[Connection] = []
         self._about: dict[str, str] = {}  # extra fields sent with every call
-
-    def retire(self, order: bytes) -> RetiredDict:  # type: ignore[override]
-        """Submit the authority's signed order to retire a node; return `node` and `generation`."""
-        return RetiredDict(*super().retire(order))
 
     def listen(self, timeout: float | None = None, *, opening: bool = False) -> "Listener":
         """Return an iterator over future events. It ends after `timeout` seconds without an event.

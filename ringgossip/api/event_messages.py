@@ -1,31 +1,23 @@
-"""How an event travels from the peer to a program, whose library may be of another release.
+"""How an event travels from the peer to a program, whose library may be of an earlier release.
 
-Libraries up to 0.8.0 silently drop an event that has a field which they do not know, and they do not state
-their release. So `part` has only the fields that an event began with, and later ones travel beside it:
-
-    {"part": [{"event": "ArtifactExpired", "artifact": ..., "sequence": 3}], "added": {"undo_to": 2}}
+A library ignores the events and the fields that it does not know, so both may be added.
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ringgossip.events import Event
 
-# The fields that released events have gained. Each needs a default, because an older peer does not send it.
-_ADDED: Final = {"ArtifactExpired": ("undo_to",)}
-
 
 def pack_event(event: "Event") -> dict[str, Any]:
     """Return the message that carries an event."""
-    fields = event.as_dict()
-    added = {name: fields.pop(name) for name in _ADDED.get(fields["event"], ())}
-    return {"part": [fields], "added": added} if added else {"part": [fields]}
+    return {"part": [event.as_dict()]}
 
 
 def events_in(message: Mapping[str, Any]) -> "list[Event]":
     """Return the events of a message, without those that only a later release knows."""
-    found = (unpack_event({**fields, **message.get("added", {})}) for fields in message.get("part", ()))
+    found = map(unpack_event, message.get("part", ()))
     return [event for event in found if event is not None]
 
 

@@ -405,49 +405,8 @@ class Verbs:
         Returns the keys that were applied, and the changed keys that take effect only after a restart.
         """
 
-    # --- lower-level methods that programs written for 0.1.0 may use ------------------------------
-
-    @waiting()
-    def publish_source(
-        self,
-        kind: str,
-        source: FilePath,
-        name: str,
-        metadata: Mapping[str, Any],
-        *,
-        replace: bool = False,
-        copies: int = 0,
-        timeout: Seconds = 60.0,
-        progress: Progress | None = None,
-        revive: bool = True,
-        inside: FilePath | None = None,
-    ) -> Receipt:
-        """Publish `source` with exactly this name and metadata; see `publish`.
-
-        With `revive=False`, a withdrawn artifact stays withdrawn until its content or metadata change. With
-        `inside`, `source` must resolve to a path under that folder.
-        """
+    # --- for the facade ---------------------------------------------------------------------------
 
     @waiting()
     def shared_as(self, kind: str, path: FilePath) -> dict[str, Any]:
         """Return the `path`, `name` and `metadata` that `share:` gives a file; empty if it is not shared."""
-
-    @waiting()
-    def termination_noticed(self, where: str, deadline: float | None = None) -> None:
-        """Handle a termination notice from `where` by draining now."""
-
-    @immediate()
-    def below_copies(self) -> tuple[int, float]:
-        """Return the number of under-replicated artifacts, and the age in seconds of the oldest."""
-
-    @immediate()
-    def budget_spent(self) -> str:
-        """Return a message that says until when the send budget is exhausted; empty if it is not."""
-
-    @immediate()
-    def flowing(self) -> list[str]:
-        """Return the artifacts whose chunks are arriving now."""
-
-    @immediate()
-    def held_back(self) -> tuple[str, str] | None:
-        """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""

@@ -19,6 +19,7 @@ from ringgossip.config.settings import (
     ShareFolder,
     Streams,
     Termination,
+    key_descriptions,
 )
 from ringgossip.config.values import DEFAULT_PORT
 
@@ -38,5 +39,6 @@ __all__ = [
     "ShareFolder",
     "Streams",
     "Termination",
+    "key_descriptions",
     "load_config",
 ]

@@ -104,16 +104,13 @@ def key(
     reload: bool = False,
     name: str = "",
     hash: bool = True,
-    since: tuple[int, int] = (0, 0),
 ) -> Any:
     """Declare a field of a `section`. A key without `default` is required; a default of None allows null.
 
     `reload`, on a top-level key, makes SIGHUP apply it, so its users must read it at each use. `name` renames
     the key in node.yaml, where the attribute's name stays accepted. A trailing `_` is not part of a name.
-    A key that is added to a released section needs `since`, its first release: see `_unpickle`.
     """
     metadata = {"type": type, "meaning": meaning, "unit": type.unit, "reload": reload, "name": name}
-    metadata["since"] = since
     if isinstance(default, dict):
         return field(default_factory=default.copy, metadata=metadata, hash=hash)
     return field(default=default, metadata=metadata, hash=hash)
@@ -148,19 +145,13 @@ def section(cls: type[_T]) -> type[_T]:
 
 
 def _unpickle(self: Any, values: list[Any]) -> None:
-    """Fill a section from its pickled values. Raises `ValueError` if they fit no release up to this one.
+    """Fill a section from its pickled values. Raises `ValueError` if their number differs from its keys'.
 
-    A program with an older library pickles a configuration for `reload`. Its values have no names, so only
-    their number shows which keys that release lacked. Those get their defaults.
+    A program that was started before an upgrade may pickle a configuration for `reload`. The values have no
+    names, and `dataclasses` would assign them to the wrong keys.
     """
-    given = {entry: entry.metadata.get("since", (0, 0)) for entry in fields(self)}
-    while len(given) > len(values):
-        newest = max(given.values())
-        given = {entry: since for entry, since in given.items() if since < newest}
-    value_of = dict(zip(given, values, strict=True))
-    for entry in fields(self):
-        default = entry.default if entry.default_factory is MISSING else entry.default_factory()
-        object.__setattr__(self, entry.name, value_of.get(entry, default))
+    for entry, value in zip(fields(self), values, strict=True):
+        object.__setattr__(self, entry.name, value)
 
 
 @cache

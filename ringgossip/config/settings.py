@@ -154,12 +154,8 @@ class ShareFolder:
     )
     mirror: bool = key(SWITCH, "a name that is deleted here expires once it has a successor", default=False)
     complete: str = key(TEXT, "the file without which a folder is unfinished", default="")
-    commits: bool = key(
-        SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False, since=(0, 8)
-    )
-    dedupe: bool = key(
-        SWITCH, "do not publish a file that is a copy of another node's", default=False, since=(0, 9)
-    )
+    commits: bool = key(SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False)
+    dedupe: bool = key(SWITCH, "do not publish a file that is a copy of another node's", default=False)
 
     @property
     def dedupes_games(self) -> bool:
@@ -266,16 +262,14 @@ class DeliverRule:
         SWITCH,
         "deliver no games that the node has; let trainers take turns with other kinds",
         default=False,
-        since=(0, 9),
     )
     exclude: tuple[str, ...] = key(
         list_of(TEXT, split=False),
         "globs of names that this rule does not deliver",
         default=(),
-        since=(0, 10),
     )
     second_paths: bool = key(
-        SWITCH, "keep the games of a replaced machine beside its successor's", default=True, since=(0, 12)
+        SWITCH, "keep the games of a replaced machine beside its successor's", default=True
     )
 
     @property
@@ -417,17 +411,13 @@ class DiskRules:
         size(0),
         "room for the history of shared folders; none: a tenth of the disk, up to 20 GB",
         default=None,
-        since=(0, 8),
     )
     size_bytes: int | None = key(
         size(1),
         "the room that this peer's folders may take on a disk; none: what it reports",
         default=None,
-        since=(0, 8),
     )
-    private: bool = key(
-        SWITCH, "on a volume: no other machine uses this peer's folders", default=False, since=(0, 9)
-    )
+    private: bool = key(SWITCH, "on a volume: no other machine uses this peer's folders", default=False)
 
     def __post_init__(self) -> None:
         if not 0 < self.resume_percent <= self.stop_percent <= 100:
@@ -595,7 +585,6 @@ class Policy:
         "how long repair waits for an absent holder of safe data",
         default=900.0,
         reload=True,
-        since=(0, 8),
     )
     exclude: tuple[tuple[str, tuple[str, ...]], ...] = key(
         EXCLUSIONS, "nodes that receive nothing, or none of these kinds", default=(), reload=True

@@ -76,9 +76,6 @@ class AllKinds(tuple[str, ...]):
 
     __slots__ = ()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return tuple, (tuple(self),)  # A running peer of an earlier release may get it for a reload.
-
 
 def _kinds(value: Any) -> tuple[str, ...]:
     if isinstance(value, AllKinds):

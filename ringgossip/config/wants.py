@@ -22,7 +22,7 @@ class FilterKeys:
         METADATA, "further metadata that must be equal", default={}, hash=False
     )
     exclude: tuple[str, ...] = key(
-        list_of(TEXT, split=False), "globs of names that this filter leaves out", default=(), since=(0, 10)
+        list_of(TEXT, split=False), "globs of names that this filter leaves out", default=()
     )
 
     def __post_init__(self) -> None:

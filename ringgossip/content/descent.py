@@ -213,17 +213,14 @@ def is_overtaken(arriving: Record, held: Record) -> bool:
 
 
 def descent_text(earlier: Record, later: Record) -> str:
-    """Return, for people, why `later` may lack data of `earlier`; empty if it continues it.
-
-    Programs get this text as the `reason` of the event `ArtifactShrank`, so it keeps its released wording.
-    """
+    """Return, for people, why `later` may lack data of `earlier`; empty if it continues it."""
     match descent(earlier, later):
         case Descent.CONTINUES:
             return ""
         case Descent.OFFLOADED:
             return "the earlier file was offloaded"
         case Descent.NEW_EPOCH if not _is_from_other_folder(earlier, later):
-            return "its file was truncated, replaced or rewritten" if later.is_jsonl else "it was begun again"
+            return "its file was truncated, replaced or rewritten"
         case Descent.OLDER_FILE:
             return "its origin published an older file from another data folder"
         case Descent.FEWER_GAMES:

@@ -134,12 +134,6 @@ class Peer(_Embedded, Awaiting):
         with await in_thread(partial(self.blocking().listen, opening=opening), shielded=True) as listener:
             yield Listener(listener, self._attachment)
 
-    async def share_folders(self) -> None:
-        """Wait until the peer stops. It publishes its `share:` folders by itself; 0.1.0 had this method."""
-        async with self.listen() as events:
-            async for _ in events:
-                pass
-
     async def close(self, graceful: bool = True) -> None:
         """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""
         await in_thread(lambda: self._attachment.close_peer(graceful), shielded=True)

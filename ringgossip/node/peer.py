@@ -61,10 +61,6 @@ class Peer:
         self.transfers = monitor.transfers
         self.uploads = monitor.uploads
         self.breakers = monitor.breakers
-        self.below_copies = monitor.below_copies
-        self.budget_spent = monitor.budget_spent
-        self.flowing = monitor.flowing
-        self.held_back = monitor.held_back
 
         listing = ListingVerbs(engine, collector)
         self.artifacts = listing.artifacts
@@ -84,7 +80,6 @@ class Peer:
         publishing = PublishingVerbs(engine, publisher, versions, shares)
         self.publish = publishing.publish
         self.commit = publishing.commit
-        self.publish_source = publishing.publish_source
         self.shared_as = publishing.shared_as
         self.rollback = publishing.rollback
         self.withdraw = publishing.withdraw
@@ -174,12 +169,6 @@ class Peer:
     def note_fault(self, what: str, error: Exception) -> None:
         """Log and count a bug that failed one control call or status page."""
         self._engine.faults.note(what, error)
-
-    async def share_folders(self) -> None:
-        """Wait until the peer stops. It publishes its `share:` folders by itself; 0.1.0 had this method."""
-        async with self.listen_for_log() as events:
-            async for _ in events:
-                pass
 
     async def close(self, graceful: bool = True) -> None:
         """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""

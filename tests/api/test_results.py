@@ -1,10 +1,10 @@
-"""Results cross the control socket unchanged, and behave like the dicts and dataclasses of 0.2.0."""
+"""Results cross the control socket unchanged, and are named tuples or dicts with attributes."""
 
 import copy
 import json
 import pickle
 import pprint
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, make_dataclass
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +64,7 @@ DRAINED = DrainResult(False, 1, ({"artifact": "models/a/b"},), 0.5)
 
 
 RESULTS = {
-    "members": [MEMBER, replace(MEMBER, facts=MemberMetadata(()))],
+    "members": [MEMBER, Member(MEMBER.peer, "gpu-1", "alive", 1, 0, MemberMetadata(()))],
     "transfers": [TRANSFER],
     "uploads": [UPLOAD],
     "explain": WHY,
@@ -74,13 +74,12 @@ RESULTS = {
     "health_check": HEALTH,
     "sync": SYNCED,
     "drain": DRAINED,
-    "retire": Retired(("gpu-1", 2)),
+    "retire": Retired("gpu-1", 2),
     "gc": {"usage": {}, "removed": [{"what": "a"}], "kept": [{"what": "b"}, {"what": "c"}]},
     "new_gossip_key": ["old"],
     "reload": (("copies",), ()),
-    "held_back": ("models/a/b", "wait"),
 }
-DICTS = [MEMBER, TRANSFER, UPLOAD, WHY, HEALTH, SYNCED, DRAINED]
+DICTS = [MEMBER, TRANSFER, UPLOAD, WHY, HEALTH, SYNCED, DRAINED, RESULTS["retire"]]
 
 
 def name_of(result: object) -> str:
@@ -108,22 +107,23 @@ def test_result_is_its_json_object(result: Any) -> None:
 
 
 @pytest.mark.parametrize("result", [*DICTS, ARTIFACT, RECEIPT, *RESULTS["versions"]], ids=name_of)
-def test_result_is_a_frozen_dataclass(result: Any) -> None:
-    names = [field.name for field in fields(result)]
-    assert list(asdict(result)) == names == list(result.__match_args__)
-    for clone in (replace(result), pickle.loads(pickle.dumps(result)), copy.deepcopy(result)):
+def test_result_is_read_only_and_can_be_copied(result: Any) -> None:
+    for clone in (pickle.loads(pickle.dumps(result)), copy.deepcopy(result)):
         assert (type(clone), clone) == (type(result), result)
     assert name_of(result) in pprint.pformat(result, width=20)
     with pytest.raises(AttributeError):
-        setattr(result, names[0], None)
+        setattr(result, result.__match_args__[0], None)
+
+
+@pytest.mark.parametrize("result", [*DICTS, RECEIPT], ids=name_of)
+def test_result_can_be_part_of_a_programs_dataclass(result: Any) -> None:
+    assert asdict(make_dataclass("Report", ["result"])(result)) == {"result": result}
 
 
 def test_attributes_have_the_declared_types() -> None:
     assert (TRANSFER.sources, TRANSFER["from"]) == (("gpu-1",), ["gpu-1"])
     assert (MEMBER.facts, MEMBER.peer, MEMBER["status"]) == (FACTS, bytes(range(16)), "draining")
-    assert asdict(RECEIPT)["artifact"]["name"] == "a.pth"
-    assert replace(HEALTH, message="fine")["message"] == "fine"
-    assert len({MEMBER, replace(MEMBER), UPLOAD}) == 2
+    assert len({MEMBER, Member.read(MEMBER), UPLOAD}) == 2
 
 
 def test_keys_of_other_releases_are_tolerated() -> None:

@@ -4,7 +4,6 @@ import inspect
 import json
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -27,10 +26,9 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity.authority import extend_token, order_gossip_key, retire
 from ringgossip.identity.tokens import make_token
 from ringgossip.node.peer import Peer as Implementation
-from ringgossip.results import RetiredDict
 from tests.helpers.manual import TEXTS, blocks
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
-from tests.helpers.releases import each_release, python_of
+from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 NAMES = [name for name in vars(Verbs) if not name.startswith("_")]
@@ -100,7 +98,6 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
         file.write_bytes(content)
         text = alice.client.publish("models", file, keep_versions=2).artifact.text
     special = {
-        "publish_source": lambda: ("models", file, file.name, {"step": 3}),
         "rollback": lambda: ("models", file.name, 2),
         "collected": lambda: ("hex8", 2),
         "notify": lambda: ("TRAINING_COMPLETED",),
@@ -109,7 +106,6 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
         "new_gossip_key": lambda: (order_gossip_key(folder / "authority").packed,),
         "reload": lambda: (load_config(alice.config),),
         "drain": lambda: (0.01,),
-        "termination_noticed": lambda: ("a test", 0.01),
     }
     if name in special:
         return special[name]()
@@ -193,7 +189,7 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
     result = run()
     declared = vars(Verbs)[name]
     returns = getattr(declared, "fget", declared).__annotations__["return"]
-    assert is_of(result, RetiredDict if (name, entry) == ("retire", "connect") else returns), result
+    assert is_of(result, returns), result
     if name == "artifact":
         assert (result.name, result.sequence) == (arguments[2], 2)
     if name == "retire":
@@ -225,6 +221,16 @@ def test_reload_applies_a_configuration_object(alice: PeerProcess) -> None:
         peer.reload(config)
 
 
+def test_reload_refuses_a_configuration_with_other_keys(
+    alice: PeerProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = load_config(alice.config)
+    fewer_values = config.disk.__getstate__()[:-1]
+    monkeypatch.setattr(type(config.disk), "__getstate__", lambda self: fewer_values)
+    with pytest.raises(UsageError, match="restart your program"):
+        alice.client.reload(config)
+
+
 @pytest.mark.trio
 async def test_in_process_peer_has_data_and_a_blocking_view(tmp_path: Path) -> None:
     make_cluster(tmp_path, "bob")
@@ -234,7 +240,7 @@ async def test_in_process_peer_has_data_and_a_blocking_view(tmp_path: Path) -> N
         assert await trio.to_thread.run_sync(peer.blocking().members) == peer.members()
 
 
-# --- other releases -------------------------------------------------------------------------------
+# --- the last release -----------------------------------------------------------------------------
 
 USE_CLIENT = """
 import json, sys, ringgossip
@@ -253,38 +259,31 @@ print(json.dumps([
 
 
 @pytest.fixture
-def released(version: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The data folder of a running peer of this release."""
+def released(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The data folder of a running peer of the last release."""
     folder = tmp_path_factory.mktemp("released")
     make_cluster(folder, "old")
-    command = [python_of(version), "-m", "ringgossip", "peer", "--config", write_config(folder, "old")]
+    command = [python_of(NEWEST), "-m", "ringgossip", "peer", "--config", write_config(folder, "old")]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as old:
         yield folder / "old-data"
         old.kill()
 
 
 @pytest.mark.slow
-@each_release
-def test_released_clients_and_peers_work_with_ours(
-    version: str, alice: PeerProcess, released: Path, tmp_path: Path
+def test_released_client_gets_the_same_answers_from_our_peer(
+    alice: PeerProcess, released: Path, tmp_path: Path
 ) -> None:
-    python, file = python_of(version), tmp_path / f"{version}.bin"
+    file = tmp_path / "released.bin"
     file.write_bytes(b"weights")
 
-    def use(python: str, data: Path) -> Any:
-        command = [python, "-c", USE_CLIENT, data, file]
+    def use(data: Path) -> Any:
+        command = [python_of(NEWEST), "-c", USE_CLIENT, data, file]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
     until((released / "socket").exists)
-    expected = use(python, released)
-    assert use(sys.executable, released) == expected
-    assert Client(released).members()[0].facts.role == "selfplay"
-    assert use(python, alice.data) == expected
-    if version in ("0.1.0", "0.2.0", "0.3.0"):
-        with pytest.raises(UsageError, match=r"older ringgossip.*`delivered`: restart"):
-            Client(released).wait_for("models", file.name, delivered=True)
+    assert use(alice.data) == use(released)
 
 
 # --- type checkers --------------------------------------------------------------------------------

@@ -20,8 +20,7 @@ NEW_KEY = '    burst: int = key(whole(1, 9), "a key for this test", default=2, r
 PROGRAM = """
 import sys, trio
 from pathlib import Path
-from ringgossip.config import PeerConfig, load_config
-from ringgossip.config.settings import key_descriptions
+from ringgossip.config import PeerConfig, key_descriptions, load_config
 from ringgossip.errors import UsageError
 from ringgossip.node.opening import open_runtime_peer
 

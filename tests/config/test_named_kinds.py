@@ -77,7 +77,7 @@ def test_all_includes_the_names_of_flags_but_a_list_of_the_built_in_kinds_does_n
     for words, expected in [("all", (*KINDS, "rollouts")), (f"[{', '.join(KINDS)}]", tuple(KINDS))]:
         config = load(tmp_path, text.replace("all", words), flags=flags)
         assert config.want == config.receive == config.excluded("gpu-7") == config.bucket.kinds == expected
-        assert b"AllKinds" not in pickle.dumps(config)
+        assert pickle.loads(pickle.dumps(config)) == config
 
 
 def test_bucket_leaves_a_name_out_by_default_like_files(tmp_path):

@@ -78,7 +78,7 @@ def test_descent(kind, earlier, later, expected):
         ("games", {}, {}, ""),
         ("games", games(completed=50), games(completed=3), "it has 3 completed games, not 50"),
         ("games", games(total=300), {}, "it has an unknown number of games, not 300"),
-        ("games", {}, NEW_EPOCH, "it was begun again"),
+        ("games", {}, NEW_EPOCH, "its file was truncated, replaced or rewritten"),
         ("games", {}, NEW_EPOCH | NEW_FOLDER, "its origin published it from another data folder"),
         (
             "games",

@@ -1,6 +1,6 @@
-"""A program that `test_older_libraries.py` runs with the library of a release.
+"""A program that `test_older_libraries.py` runs with the library of the last release.
 
-older_program.py calls        make every call that the library has, to the peer of `a.yaml`
+older_program.py calls        make every call of the manual to the peer of `a.yaml`
 older_program.py events DATA  print each event that a peer sends
 """
 
@@ -18,6 +18,15 @@ from ringgossip import events
 from ringgossip.api.verbs import VERBS
 from ringgossip.config import load_config
 from ringgossip.errors import RinggossipError, TimedOut
+
+UNDOCUMENTED = {
+    "publish_source",
+    "termination_noticed",
+    "below_copies",
+    "budget_spent",
+    "flowing",
+    "held_back",
+}
 
 
 class Recording:
@@ -48,14 +57,10 @@ def use_artifacts(peer: Any) -> None:
     assert (
         peer.offload("models", save(Path("done.pth"), model(3)), copies=1) and not Path("done.pth").exists()
     )
-    assert (
-        peer.publish_source("games", play(Path("selfplay.db"), range(3)), "selfplay.db", {}).artifact.sequence
-        == 1
-    )
+    assert peer.publish("games", play(Path("selfplay.db"), range(3))).artifact.sequence == 1
     log = save(Path("committed/train.log"), b"a line\n")
     assert isinstance(peer.shared_as("files", log), dict)
-    if "commit" in VERBS:
-        assert peer.commit("committed").files == ("train.log",)
+    assert peer.commit("committed").files == ("train.log",)
     assert peer.expire("committed") == {"expired": []}
     assert isinstance(error_of(peer.wait_for, "models", "none", timeout=0), TimedOut)
 
@@ -72,8 +77,8 @@ def operate(peer: Any) -> None:
     assert sorted(member.name for member in peer.members()) == ["a", "b"]
     assert peer.status()["node"] == "a" and peer.health_check().healthy and peer.cluster()["nodes"]
     assert peer.counters and peer.listed_here[0] and peer.missing == 0 and peer.gc(dry_run=True)
-    assert not (peer.gone_nodes() or peer.transfers() or peer.flowing() or peer.budget_spent())
-    json.dumps([peer.uploads(), peer.breakers(), peer.below_copies(), peer.held_back(), peer.reachability(1)])
+    assert not (peer.gone_nodes() or peer.transfers())
+    json.dumps([peer.uploads(), peer.breakers(), peer.reachability(1)])
     while not peer.status()["collected"]["games"]:
         time.sleep(0.1)
     assert len(list(peer.collected(board_type="hex8", num_players=2).since(0))) == 3
@@ -86,7 +91,6 @@ def operate(peer: Any) -> None:
     assert peer.reload(config) == ((), ())
     assert peer.reload(replace(config, copies=2)) == (("copies",), ())
     assert peer.drain(0.1).copied >= 0
-    peer.termination_noticed("a test", 0.1)
 
 
 def calls() -> list[str]:
@@ -94,7 +98,7 @@ def calls() -> list[str]:
     peer = Recording()
     use_artifacts(peer)
     operate(peer)
-    return sorted(VERBS.keys() - peer.used)
+    return sorted(VERBS.keys() - peer.used - UNDOCUMENTED)
 
 
 def listen(data: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A program keeps the library of its release, while the peer beside it is upgraded."""
+"""A program keeps the library of the last release, while the peer beside it is upgraded."""
 
 import base64
 import json
@@ -17,11 +17,10 @@ from ringgossip.api.event_messages import events_in, pack_event
 from ringgossip.config import load_config
 from ringgossip.service.host import open_peer
 from tests.helpers.cluster import _environment
-from tests.helpers.releases import ADMITTED, python_of
+from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT
 from tests.released.sandbox import HERE, Sandbox, configure
 
-VERSIONS = ADMITTED[1:]
 EVERY_EVENT = {
     name: kind(**{field.name: f"the {field.name}" for field in fields(kind)})
     for name, kind in vars(events).items()
@@ -30,8 +29,8 @@ EVERY_EVENT = {
 
 
 @pytest.fixture(scope="module")  # So it comes before `sandbox`, which clears the variables.
-def pythons() -> dict[str, str]:
-    return {version: python_of(version) for version in VERSIONS}
+def python() -> str:
+    return python_of(NEWEST)
 
 
 def run(python: str, folder: Path, *arguments: str) -> Any:
@@ -52,18 +51,16 @@ def write_orders(sandbox: Sandbox, seed: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", VERSIONS)
-def test_every_call_works(sandbox: Sandbox, pythons: dict[str, str], version: str) -> None:
-    python = pythons[version]
+def test_every_call_works(sandbox: Sandbox, python: str) -> None:
     sandbox.run("init", "authority", "--cluster", "t")
     (sandbox.root / "committed").mkdir()
-    share = {"kind": "files", "folder": "committed", "mirror": True}
+    share = {"kind": "files", "folder": "committed", "mirror": True, "commits": True}
     seed = sandbox.start("b", *configure(sandbox, "b"))["address"]
     command = configure(
         sandbox,
         "a",
         seeds=[seed],
-        share=[share if version == "0.7.0" else share | {"commits": True}],
+        share=[share],
         deliver=[{"kind": "npz", "folder": "delivered"}],
         collect={"min_free_bytes": 0},
         retention=[{"kind": "npz", "versions": 3}],
@@ -75,12 +72,7 @@ def test_every_call_works(sandbox: Sandbox, pythons: dict[str, str], version: st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", VERSIONS)
-def test_every_event_arrives_once_with_its_fields(
-    sandbox: Sandbox, pythons: dict[str, str], version: str
-) -> None:
-    """If this fails for a new field, name that in `api/event_messages.py`."""
-    python = pythons[version]
+def test_every_event_arrives_once_with_its_fields(sandbox: Sandbox, python: str) -> None:
     sandbox.run("init", "authority", "--cluster", "t")
     configure(sandbox, "a")
 
@@ -98,9 +90,8 @@ def test_every_event_arrives_once_with_its_fields(
             return await trio.to_thread.run_sync(run, python, sandbox.root, "events", "a")
 
     seen = trio.run(serve)
-    lost = {"undo_to": 0} if version == "0.8.0" else {}  # See `releases.md`.
     assert {event["event"]: event for event in seen["heard"]} == {
-        name: {"event": name} | {field: lost.get(field, f"the {field}") for field in known}
+        name: {"event": name} | {field: f"the {field}" for field in known}
         for name, known in seen["known"].items()
     }
     assert len(seen["heard"]) == len(seen["known"]) > 40
@@ -109,5 +100,5 @@ def test_every_event_arrives_once_with_its_fields(
 def test_this_library_gets_all_fields_and_ignores_later_ones() -> None:
     for event in EVERY_EVENT.values():
         message = pack_event(event)
-        message["added"] = message.get("added", {}) | {"of_a_later_release": 1}
+        message["part"][0]["of_a_later_release"] = 1
         assert events_in(message) == [event]

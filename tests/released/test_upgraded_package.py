@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import ringgossip
-from tests.helpers.releases import cases, python_of
+from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 from tests.released.contents import play, save
 from tests.released.sandbox import HERE, Sandbox, configure
@@ -20,7 +20,6 @@ from tests.released.sandbox import HERE, Sandbox, configure
 pytestmark = pytest.mark.slow
 
 OURS = Path(ringgossip.__file__).parent
-RELEASES = cases(["0.9.0", "0.10.0", "0.11.0"])
 FIRST_USES = ["data folder", "node.yaml", "facade"]
 
 # A program that runs a peer in its own process must be stopped for an upgrade.
@@ -35,9 +34,9 @@ TO_START_A_PEER = [
 
 
 @pytest.fixture(scope="module")  # So it comes before `sandbox`, which clears the variables.
-def release(request: pytest.FixtureRequest) -> tuple[str, Path]:
-    """Return the interpreter and the package of a release."""
-    python = python_of(request.param)
+def release() -> tuple[str, Path]:
+    """Return the interpreter and the package of the last release."""
+    python = python_of(NEWEST)
     command = [python, "-I", "-c", "import ringgossip; print(*ringgossip.__path__)"]
     return python, Path(subprocess.check_output(command, text=True, timeout=TIMEOUT).strip())
 
@@ -77,7 +76,6 @@ def run_programs(sandbox: Sandbox, python: str, first: Path, then: Path, spared:
         subprocess.run(command, cwd=sandbox.root, check=True, timeout=TIMEOUT)
 
 
-@pytest.mark.parametrize("release", RELEASES, indirect=True)
 def test_program_of_a_release_survives_this_version(release: tuple[str, Path], sandbox: Sandbox) -> None:
     """If this fails, a module that is loaded late needs a new name of an old one: move that name."""
     run_programs(sandbox, *release, OURS, TO_RUN_A_PEER)
@@ -122,7 +120,6 @@ def codes(sandbox: Sandbox) -> set[str]:
     return {problem["code"] for problem in status(sandbox)["problems"]}
 
 
-@pytest.mark.parametrize("release", RELEASES, indirect=True)
 def test_peer_of_a_release_names_the_upgrade_and_no_disk(release: tuple[str, Path], sandbox: Sandbox) -> None:
     with running_peer(sandbox, *release) as log:
         install(sandbox, OURS)

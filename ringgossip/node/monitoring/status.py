@@ -413,19 +413,6 @@ class Monitor:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""
         return self._engine.core.query.budget_spent_until()
 
-    def held_back(self) -> tuple[str, str] | None:
-        """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""
-        return self._engine.core.query.held_back_by_breakers(trio.current_time())
-
-    def flowing(self) -> list[str]:
-        """Return the artifacts whose chunks are arriving now."""
-        return self._engine.core.query.flowing_downloads()
-
     def lacks_possible_copies(self) -> bool:
         """Return whether an artifact lacks a copy that the cluster is large enough for."""
         return bool(self._engine.core.query.shortage_ages(trio.current_time()))
-
-    def below_copies(self) -> tuple[int, float]:
-        """Return the number of under-replicated artifacts, and the age in seconds of the oldest gap."""
-        shortage = self._engine.core.query.shortage(trio.current_time())
-        return shortage.artifacts, shortage.oldest

@@ -1,7 +1,6 @@
 """The verbs that list artifacts and transfers. Results are copies of the peer's state."""
 
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import Any
 
 import trio
@@ -96,4 +95,5 @@ class ListingVerbs:
         others = answer.holders if node == core.name else (node,)
         peers = [peer for name in others if (peer := core.query.peer_named(name)) is not None]
         routes = [text for peer in peers if (text := route_text(links.current(peer)))]
-        return replace(answer, sentence=" ".join([answer.sentence, *routes[:_MAX_ROUTES]]))
+        sentence = " ".join([answer.sentence, *routes[:_MAX_ROUTES]])
+        return Explanation.read(answer | {"sentence": sentence})

@@ -75,7 +75,7 @@ class MembershipVerbs:
         self._engine.require_open()
         taken, effects = self._engine.core.order(order, trio.current_time())
         self._engine.perform(effects)
-        return Retired((taken.name, taken.generation))
+        return Retired(taken.name, taken.generation)
 
     def extend(self, order: bytes) -> Extended:
         """Submit the cluster authority's signed order to extend a join token."""

@@ -10,10 +10,9 @@ import trio
 
 from ringgossip.config.settings import check_terms
 from ringgossip.content.metadata import describe, is_folder_name
-from ringgossip.content.record import Record, Scalar, VersionAttributes
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
-from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.node.sharing.scanning import shared_as
@@ -65,19 +64,16 @@ class PublishingVerbs:
         name = source.name if name is None else name
         if not is_folder_name(name) and await self._engine.pools.publishers.call(source.is_dir):
             name += "/"
+        what = Publication(
+            *(self._engine.kind_of(kind), source, name, metadata, replace, progress),
+            versions=keep_versions or 0,
+            lifetime=round(expires or 0),
+        )
         deadline = trio.current_time() + timeout
         while True:
             started = trio.current_time()
             try:
-                return await self.publish_source(
-                    *(kind, source, name, metadata),
-                    replace=replace,
-                    copies=copies,
-                    timeout=deadline - started,
-                    progress=progress,
-                    versions=keep_versions or 0,
-                    lifetime=round(expires or 0),
-                )
+                return await self._publish_once(what, copies, deadline)
             except SnapshotPostponed:
                 # Back off for as long as the attempt took, since it may have read a lot of data.
                 now = trio.current_time()
@@ -86,37 +82,11 @@ class PublishingVerbs:
                     raise
                 await trio.sleep(pause)
 
-    async def publish_source(
-        self,
-        kind: str,
-        source: Path,
-        name: str,
-        metadata: Mapping[str, Scalar],
-        *,
-        replace: bool = False,
-        copies: int = 0,
-        timeout: float = 60.0,
-        progress: ProgressCallback | None = None,
-        revive: bool = True,
-        inside: Path | None = None,
-        crew: Workers | None = None,
-        versions: int = 0,
-        lifetime: int = 0,
-    ) -> Receipt:
-        """Publish `source` with arbitrary metadata; see `publish`.
-
-        With `revive=False`, a withdrawn artifact stays withdrawn until its content or metadata change. With
-        `inside`, `source` must resolve to a path under that folder. `crew` is the thread pool that reads it.
-        """
+    async def _publish_once(self, what: Publication, copies: int, deadline: float) -> Receipt:
         self._engine.require_open()
-        what = Publication(
-            *(self._engine.kind_of(kind), source, name, metadata, replace, progress, revive, inside),
-            versions=versions,
-            lifetime=lifetime,
-        )
-        deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
+        readers = self._engine.pools.publishers
         answer, prepared = only(await self._publisher.publish([what], readers, deadline))
-        await self._await_copies(lambda: [answer.record], copies, deadline, progress)
+        await self._await_copies(lambda: [answer.record], copies, deadline, what.progress)
         warnings = prepared.warnings
         if self._engine.core.query.is_beyond_count(answer.record):
             warnings += ("its file is older than those that `newest` keeps, so it expires at once: `pin` it",)
