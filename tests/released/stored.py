@@ -51,6 +51,10 @@ def _adopt_in_index(index: Path, signatures: Signatures, inodes: dict[int, int])
             if new := unpacked.get((mtime, inode)):
                 statement = f"UPDATE {table} SET {column} = ? WHERE {column} = ?"
                 change(index, statement, _SIGNATURE.pack(*new), packed)
+    for (packed,) in change(index, "SELECT looks FROM folders WHERE length(looks) > 0"):
+        files = (unpacked.get((old[1], old[3]), old) for old in _SIGNATURE.iter_unpack(packed))
+        looks = b"".join(_SIGNATURE.pack(*signature) for signature in files)
+        change(index, "UPDATE folders SET looks = ? WHERE looks = ?", looks, packed)
     for held in change(index, "SELECT mtime, inode FROM holdings"):
         if new := unpacked.get(held):
             statement = "UPDATE holdings SET ctime = ?, inode = ? WHERE mtime = ? AND inode = ?"
@@ -81,7 +85,15 @@ def _adopt_in_watch(watch: Path, inodes: dict[int, int]) -> None:
 class Stored:
     """One release's archive, restored as from a backup: files keep their times, but get new inodes."""
 
-    def __init__(self, sandbox: Sandbox, version: str, describe: Callable[[Path], Any] = by_target) -> None:
+    def __init__(
+        self,
+        sandbox: Sandbox,
+        version: str,
+        describe: Callable[[Path], Any] = by_target,
+        *,
+        committed: str = "models",
+    ) -> None:
+        """`committed` is the folder of a node's mirror with commits."""
         self.sandbox, self.root, self.describe = sandbox, sandbox.root, describe
         self.expected = json.loads((HERE / version / "expected.json").read_text())
         with tarfile.open(next((HERE / version).glob("state.tar.*"))) as archive:
@@ -95,7 +107,7 @@ class Stored:
                 os.utime(self.root / entry.name, ns=(mtime, mtime), follow_symlinks=False)
         if (self.root / "bucket").exists():
             shutil.copytree(self.root / "bucket", self.root / "bucket-copy")
-        self._relocate()
+        self._relocate(committed)
 
     # --- private files, touched only before their peer runs -----------------------------------------
 
@@ -113,7 +125,7 @@ class Stored:
                 with suppress(OSError, AttributeError):  # Not every file system has extended attributes.
                     os.setxattr(path, key.removeprefix("RELEASED."), stored)
 
-    def _relocate(self) -> None:
+    def _relocate(self, committed: str) -> None:
         root, quoted = str(self.root), json.dumps(str(self.root))[1:-1]
         self.fill_in("*/node.yaml", "@ROOT@", quoted)
         self.fill_in("*/data/shared_folders.json", "@ROOT@", quoted)
@@ -127,7 +139,7 @@ class Stored:
                     change(index, "UPDATE copies SET path = CAST(replace(path, '@ROOT@', ?) AS BLOB)", root)
         # The journal and the copies of commits are named after the hash of their entry of `share:`.
         for path in list(self.root.glob("*/data/commits/@MIRROR@*")):
-            name = blake3(f"models {path.parents[2]}/models *".encode()).hexdigest(8)
+            name = blake3(f"models {path.parents[2] / committed} *".encode()).hexdigest(8)
             path.rename(path.with_stem(name))
             index = path.parents[1] / "index.db"
             for (table,) in change(index, "SELECT name FROM sqlite_master"):
@@ -143,8 +155,8 @@ class Stored:
             change(ledger, "UPDATE delivered SET entry = replace(entry, '@ROOT@', ?)", quoted)
             ledger.rename(ledger.with_stem(blake3(bytes(folder)).hexdigest(8)))
             for link in [path for path in folder.glob("*/*") if path.is_symlink()]:
-                if link.resolve().is_relative_to(folder):
-                    continue  # A committed symlink is relative.
+                if link.readlink().is_absolute() or link.resolve().is_relative_to(folder):
+                    continue  # It is relocated already, or it is a committed symlink, which is relative.
                 target = link.resolve()
                 link.unlink()
                 link.symlink_to(target)

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from ringgossip.client import Client
 from tests.helpers.cluster import free_port
 from tests.helpers.forked import EarlierDate
 from tests.helpers.waiting import TIMEOUT, until
@@ -1004,3 +1005,80 @@ def test_0_11_deleted_games_are_repaired_after_their_keeper_is_lost(sandbox: San
     until(lambda: deleted["version"] in held(), "the repair of the deleted games")
     sandbox.stop(keeper)
     assert by_reading(old.wait(heir, "games", "old.db", "--version", deleted["version"])) == deleted["before"]
+
+
+# --- 0.12.0 ---------------------------------------------------------------------------------------
+
+
+def unpack_0_12(sandbox: Sandbox) -> Stored:
+    old = Stored(sandbox, "0.12.0", committed="committed")
+    old.adopt_signatures()
+    return old
+
+
+def start_0_12(old: Stored, node: str, seed: str = "", *, within_the_week: bool = True) -> str:
+    """Start a node, by default an hour after its stop, and return its address."""
+    old.remember(node)
+    an_hour_later = {"time.time": EarlierDate(time.time() - old.expected["stopped_at"] - 3600)}
+    variables = {"RINGGOSSIP_SEEDS": seed or old.sandbox.silent_address(), "RINGGOSSIP_DRAIN_SECONDS": "0"}
+    return old.start(node, constants=an_hour_later if within_the_week else {}, **variables)["address"]
+
+
+def gives(old: Stored, node: str, versions: dict[str, Any]) -> None:
+    """Check the content of versions, which are written as `KIND/ORIGIN/NAME@NUMBER`."""
+    assert versions
+    with Client(old.data(node)) as client:
+        for version, content in versions.items():
+            text, _, number = version.rpartition("@")
+            kind, origin, name = text.rstrip("/").split("/", 2)
+            found = client.wait_for(kind, name, origin=origin, version=int(number), timeout=TIMEOUT)
+            assert by_target(Path(found.path)) == content, version
+
+
+@pytest.mark.parametrize("node", ["player", "trainer", "rank-0"])
+def test_0_12_each_node_alone_gives_its_versions(sandbox: Sandbox, node: str) -> None:
+    old = unpack_0_12(sandbox)
+    start_0_12(old, node)
+    gives(old, node, old.expected["versions"][node])
+    assert {text: one.sequence for text, one in old.listed(node).items()} == old.expected["listed"][node]
+
+
+def test_0_12_overwritten_and_deleted_versions_can_be_rolled_back(sandbox: Sandbox) -> None:
+    old = unpack_0_12(sandbox)
+    stored = old.expected["versions"]["player"]
+    start_0_12(old, "trainer", start_0_12(old, "player"))
+    old.meets("trainer", "player")
+
+    def roll_back(kind: str, name: str, *flags: str) -> None:
+        old.ask("trainer", "rollback", kind, name, "--to", 1, *flags, "--copies", 1, "--timeout", TIMEOUT)
+        old.arrives(f"player/{kind}/{name}", stored[f"{kind}/trainer/{name}@1"])
+
+    for name in ("model.safetensors", "checkpoint-100/", "boards/hex8_2p.safetensors"):
+        roll_back("models", name)
+    roll_back("npz", "replay.npz")
+    roll_back("dataset", "shard-1.bin")
+    roll_back("models", "run/actor.safetensors", "--save")
+    old.arrives("player/models/run/latest", stored["models/trainer/run/latest@1"])
+
+
+def test_0_12_unsent_commit_leaves_and_every_folder_goes_on(sandbox: Sandbox) -> None:
+    old = unpack_0_12(sandbox)
+    stored = old.expected["versions"]["trainer"] | old.expected["versions"]["player"]
+    start_0_12(old, "trainer", start_0_12(old, "player", within_the_week=False), within_the_week=False)
+    for name in ("run/actor.safetensors", "run/latest"):
+        old.arrives(f"player/models/{name}", stored[f"models/trainer/{name}@4"])
+    delivers(old, "player/models/run", {"step-3": "gone", "step-5": "gone"})
+
+    old.ask("trainer", "commit", old.root / "trainer/committed", "--copies", 1, "--timeout", TIMEOUT)
+    delivers(old, "player/models", old.expected["folders"]["trainer/committed"])
+    old.arrives("player/models/checkpoint-600", checkpoint(old.root / "trainer/models", 600))
+    rollouts = save(old.root / "player/rollouts/batch-2.bin", b"another batch")
+    old.arrives("trainer/rollouts/player/batch-2.bin", rollouts)
+
+    games = old.root / "player/games"
+    play(games / "selfplay.db", range(35, 40))
+    play(old.root / "again.db", range(300, 320)).replace(games / "again.db")
+    for name in ("selfplay.db", "again.db"):
+        becomes(partial(by_reading, old.root / "trainer/games/player" / name), by_reading(games / name))
+    kept = ["games/player/again.db@1", "games/player/cleaned.db@1", "models/trainer/best.safetensors@3"]
+    gives(old, "trainer", like(stored, kept))
