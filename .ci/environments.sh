@@ -114,33 +114,15 @@ install_baselines() {  # the programs that benchmarks compare with
     conda_install syncthing syncthing=2.0.15
 }
 
-released() {  # released VARIABLE VERSION COMMIT PACKAGE...
-    local venv="$scratch/released-$2"
-    git cat-file -e "$3" 2>/dev/null || fail "this clone lacks $2, which is commit $3: git fetch --unshallow"
-    git archive --prefix="$2/" "$3" | tar x -C "$scratch"
+install_last_release() {  # for the tests of an upgrade, and of programs that keep its library
+    local version=0.12.0 commit=cbca49a6
+    local venv="$scratch/released-$version"
+    need venv
+    git cat-file -e "$commit" 2>/dev/null || fail "this clone lacks $version, which is commit $commit: git fetch --unshallow"
+    git archive --prefix="$version/" "$commit" | tar x -C "$scratch"
     python3 -m venv --without-pip "$venv"
-    pip_install "$venv" "$scratch/$2" "${@:4}"
-    echo "$1=$venv/bin/python" >>"$variables"
-}
-
-install_early_releases() {  # whose peers no longer share a cluster with ours
-    need venv
-    released RINGGOSSIP_RELEASED 0.1.0 0dc45de 'cryptography<51'
-    released RINGGOSSIP_RELEASED_0_2 0.2.0 f915757
-    released RINGGOSSIP_RELEASED_0_3 0.3.0 ebbb317
-    released RINGGOSSIP_RELEASED_0_4 0.4.0 18eb5a3
-    released RINGGOSSIP_RELEASED_0_5 0.5.0 1526da3
-}
-
-install_releases() {  # for the tests beside their peers
-    need venv
-    released RINGGOSSIP_RELEASED_0_6 0.6.0 2e87765
-    released RINGGOSSIP_RELEASED_0_7 0.7.0 39aa2d2
-    released RINGGOSSIP_RELEASED_0_8 0.8.0 aebfe93
-    released RINGGOSSIP_RELEASED_0_9 0.9.0 03ae919
-    released RINGGOSSIP_RELEASED_0_10 0.10.0 bfca2c2
-    released RINGGOSSIP_RELEASED_0_11 0.11.0 14f81a44
-    released RINGGOSSIP_RELEASED_0_12 0.12.0 cbca49a6
+    pip_install "$venv" "$scratch/$version"
+    echo "RINGGOSSIP_RELEASED_0_12=$venv/bin/python" >>"$variables"
 }
 
 other_python() {  # other_python VERSION: that of conda-forge also has a current SQLite

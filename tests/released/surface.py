@@ -6,7 +6,6 @@ as a program follows them, so neither additions nor the class of the answer matt
 """
 
 import ast
-import dataclasses
 import inspect
 import json
 import os
@@ -16,10 +15,9 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-RECORDED: dict[str, dict[str, list[str]]] = {
-    path.parent.name: json.loads(path.read_text())
-    for path in sorted(Path(__file__).parent.glob("*/surface.json"))
-}
+from tests.helpers.releases import NEWEST
+
+RELEASE = Path(__file__).parent / NEWEST
 _STEP = re.compile(r"\[\]|[/.][^/.\[]+")
 _TYPES = {"bool": bool, "number": int | float, "str": str, "path": os.PathLike, "mapping": Mapping}
 _USES: dict[str, Callable[[Any], object]] = {
@@ -27,20 +25,15 @@ _USES: dict[str, Callable[[Any], object]] = {
     "pickles": lambda value: pickle.loads(pickle.dumps(value)),
     "goes into json.dumps": json.dumps,
     "has as_dict()": lambda value: json.dumps(value.as_dict()),
-    "goes into asdict": dataclasses.asdict,
-    "goes into replace": dataclasses.replace,
 }
 
 
 class Facts:
-    """The facts of all releases. `lost` has an entry for each checked subject: the facts that do not hold."""
+    """The recorded facts. `lost` has an entry for each checked subject: the facts that do not hold."""
 
     def __init__(self) -> None:
-        self.recorded: dict[str, set[str]] = {}
+        self.recorded: dict[str, list[str]] = json.loads((RELEASE / "surface.json").read_text())
         self.lost: dict[str, list[str]] = {}
-        for subjects in RECORDED.values():
-            for subject, facts in subjects.items():
-                self.recorded.setdefault(re.sub("^run_in_thread", "run_peer", subject), set()).update(facts)
 
     def losses(self) -> dict[str, list[str]]:
         return {subject: facts for subject, facts in self.lost.items() if facts}

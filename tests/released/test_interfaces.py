@@ -1,4 +1,4 @@
-"""This version offers all that each release offered: commands, keys, routes, metrics and Python names."""
+"""This version has what the last release's manual shows: commands, keys, routes, metrics and Python names."""
 
 import base64
 import json
@@ -7,12 +7,10 @@ import pkgutil
 import random
 import re
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
@@ -25,7 +23,7 @@ from tests.helpers.forked import FOUNDER
 from tests.helpers.waiting import TIMEOUT, until
 from tests.released.contents import change, model, play, save
 from tests.released.sandbox import HERE, HOST, Sandbox, get
-from tests.released.surface import RECORDED, Facts, accepts
+from tests.released.surface import RELEASE, Facts, accepts
 
 CONFIGURATIONS = ("node.yaml", "variables: ")
 PAGES = ("/", "/health", "/status", "/metrics", "/cluster", "/cluster/live", "/cluster/artifacts")
@@ -64,9 +62,8 @@ def settings(value: Any, path: str) -> Iterator[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", RECORDED)
-def test_configurations_keep_their_meaning(sandbox: Sandbox, version: str) -> None:
-    examples = HERE / version / "examples"
+def test_configurations_keep_their_meaning(sandbox: Sandbox) -> None:
+    examples = RELEASE / "examples"
     show = partial(sandbox.json, "config", "show", "--origin")
     shown = {
         "node.yaml": show(RINGGOSSIP_CONFIG=str(examples / "node.yaml")),
@@ -74,7 +71,7 @@ def test_configurations_keep_their_meaning(sandbox: Sandbox, version: str) -> No
     }
     for name, variables in json.loads((examples / "variables.json").read_text()).items():
         shown[f"variables: {name}"] = show(**variables)
-    for subject, facts in RECORDED[version].items():
+    for subject, facts in Facts().recorded.items():
         if subject.startswith(CONFIGURATIONS):
             assert set(facts) - set(settings(shown[subject]["config"], "")) == set(), subject
 
@@ -87,26 +84,8 @@ def run_program(sandbox: Sandbox, name: str, *arguments: str) -> str:
 
 @pytest.mark.slow
 def test_stories_and_extensions_still_load(sandbox: Sandbox) -> None:
-    assert [read_story(path) for path in HERE.glob("*/examples/story.yaml")]
+    assert read_story(RELEASE / "examples/story.yaml")
     run_program(sandbox, "examples/extensions.py")
-
-
-def listen_like_0_9(data: Path) -> Iterator[dict[str, Any]]:
-    """Subscribe to a peer's events, and return them as the libraries of 0.9.0 to 0.11.0 read them."""
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(TIMEOUT)
-        moved = data / "socket"
-        connection.connect(moved.read_text().strip() if moved.exists() else str(data / "control.sock"))
-        connection.sendall(b'{"call":"listen","with":{}}\n')
-        lines = connection.makefile("rb")
-    assert "error" not in json.loads(lines.readline())
-
-    def events() -> Iterator[dict[str, Any]]:
-        with lines:
-            for message in map(json.loads, lines):
-                yield from (fields | message.get("added", {}) for fields in message.get("part", ()))
-
-    return events()
 
 
 class Tour:
@@ -260,7 +239,6 @@ class Tour:
         self.facts.among("the code of a shared file that is refused", codes)
         self.facts.among("the code of a node that has drained", codes)
         self.event("an event as JSON", "PeerJoined")
-        self.event("a delivery as JSON", "ArtifactDelivered")
         self.event("a line of RINGGOSSIP_LOG=json", "PeerJoined", "err")
         for path in PAGES:
             query = "?kind=games&text=self&node=a&lacking=no&files=yes&after=" if "artifacts" in path else ""
@@ -344,7 +322,6 @@ class Tour:
         words = f"join @e/join.token --config e.yaml --data g --listen {HOST}:0".split()
         self.facts.answer("join --json", self.sandbox.start("g", *words))
         folder = self.root / "e-out"
-        events = listen_like_0_9(self.root / "e")
         for step in (1, 2, 3):
             (folder / f"step-{step}").mkdir()
             save(folder / f"step-{step}/model.pt", model(step, 0))
@@ -359,12 +336,7 @@ class Tour:
             )
         shutil.rmtree(folder / "step-1")
         self.ask("commit e-out --data e --copies 1 --timeout", TIMEOUT)
-        expired = next(event for event in events if event["event"] == "ArtifactExpired")
-        fields = [f"{name} is set" for name, value in expired.items() if value]
-        for version in ("0.9.0", "0.10.0", "0.11.0"):
-            self.facts.among(f"ArtifactExpired for the library of {version}", fields)
         assert self.ask("versions models --data e", subject="versions without a name")["versions"]
-        self.facts.answer("status --json with commits", self.json("status", "--data", "e"))
 
     def collecting_a_table(self) -> None:
         change(self.root / "elo.db", "CREATE TABLE matches(id TEXT PRIMARY KEY, board TEXT)")

@@ -1,6 +1,6 @@
 """Play a setup of `setups.yaml` on real peers in virtual time, and return what the reader's user sees.
 
-This module also runs with each recorded release, so it may use only what 0.6.0 had.
+This module also runs with the recorded release, so it may use only what that has.
 
 A step is a list of words. It happens in the folder of `a`, unless it begins with `b:`, or with `c:` for a
 second trainer. The peers then get `_STEP_SECONDS`.
@@ -14,6 +14,7 @@ second trainer. The peers then get `_STEP_SECONDS`.
 | `NAME=>NEW` | renames |
 | `-NAME` | deletes |
 | `commit` | commits the folder, after the other words |
+| `c: replaced` | loses the machine; a new one takes its name, before the other words |
 | `pause` | waits for the time of a further step |
 """
 
@@ -25,6 +26,7 @@ import sqlite3
 import zipfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -47,17 +49,12 @@ SETUPS: dict[str, dict[str, Any]] = yaml.safe_load(Path(__file__).with_name("set
 
 _STEP_SECONDS = 20
 _BETWEEN_FILES = 0.01
+_NO_FILES = ("commit", "pause", "replaced")
 _LOG_NAME = ["sh", "-c", 'echo "$RINGGOSSIP_NAME" >> ../ran']  # what `run: log` stands for
 _SSH = '#!/bin/sh\nwhile [ "$1" != localhost ]; do shift; done; shift; cd "${0%/*}/a" && exec sh -c "$*"\n'
 _CODES = {"not_published", "mirror_holds_back", "not_delivered", "delivery_incomplete", "command_failed"}
 
 Seen = dict[str, list[str]]
-
-
-def setups_of(version: str) -> list[str]:
-    """Return the setups whose keys a release has."""
-    number = list(map(int, version.split(".")))
-    return [name for name, setup in SETUPS.items() if setup.get("since", []) <= number]
 
 
 def play(name: str, top: Path) -> Seen:
@@ -72,7 +69,8 @@ def play(name: str, top: Path) -> Seen:
     (top / "ssh").chmod(0o755)
     with patch.dict(os.environ, PATH=f"{top}:{os.environ['PATH']}"), _instant_processes():
         virtual_time.run(main, 3600)
-    return {subject: lines for subject, lines in seen.items() if lines}
+    without_ids = partial(re.sub, r"(?<=\.earlier-)[0-9a-f]{8}", "ID")
+    return {subject: list(map(without_ids, lines)) for subject, lines in seen.items() if lines}
 
 
 async def _play(setup: dict[str, Any], top: Path) -> Seen:
@@ -82,14 +80,26 @@ async def _play(setup: dict[str, Any], top: Path) -> Seen:
     seen: Seen = {}
     async with AsyncExitStack() as running:
         peers: dict[str, Peer] = {}
-        for node in sorted({"a", "b", *(node for node, _, _ in steps if node)}):
+        machines: dict[str, AsyncExitStack] = {}
+
+        async def start(node: str) -> None:
             folders[node].mkdir(parents=True)
             keys = _keys(setup, kind, node) | {"seeds": [str(peer.address) for peer in peers.values()]}
-            peers[node] = await running.enter_async_context(_open_peer(top, node, keys))
+            machines[node] = await running.enter_async_context(AsyncExitStack())
+            peers[node] = await machines[node].enter_async_context(_open_peer(top, node, keys))
+
+        for node in sorted({"a", "b", *(node for node, _, _ in steps if node)}):
+            await start(node)
         await trio.sleep(2)
         for number, (node, _, text) in enumerate(steps, 1):
             words = text.split()
-            _do([word for word in words if word not in ("pause", "commit")], folders[node or "a"], number)
+            if "replaced" in words:
+                await machines[node].aclose()  # Only the peer that was opened last can close early.
+                del peers[node]
+                shutil.rmtree(top / node)
+                await start(node)
+                await trio.sleep(_STEP_SECONDS)
+            _do([word for word in words if word not in _NO_FILES], folders[node or "a"], number)
             if "commit" in words:
                 await peers[node or "a"].commit(folders[node or "a"])
             await trio.sleep(_STEP_SECONDS * (1 + words.count("pause")))
@@ -120,7 +130,7 @@ async def _open_peer(top: Path, node: str, keys: dict[str, Any]) -> AsyncIterato
         "cluster": "recorded",
         "node": node,
         "data": "data",
-        "credentials": str(enroll(top / "authority", node)),
+        "credentials": str(enroll(top / "authority", node, top / node / "credentials")),
         "listen": "127.0.0.1:0",
         "disk": {"min_free_bytes": 0, "floor_bytes": 0},
     }

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 sys.path.append(str(Path(__file__).resolve().parents[3]))  # Last, so that an installed release comes first.
 
 import ringgossip
-from tests.released.behaviour.playing import SETUPS, Seen, play, setups_of
+from tests.released.behaviour.playing import SETUPS, Seen, play
 
 
 def as_text(recorded: dict[str, Seen]) -> str:
@@ -28,7 +28,7 @@ def as_text(recorded: dict[str, Seen]) -> str:
 
 def main(file: Path, names: list[str]) -> None:
     recorded = json.loads(file.read_text()) if file.exists() else {}
-    for name in names or [name for name in setups_of(ringgossip.__version__) if name not in recorded]:
+    for name in names or [name for name in SETUPS if name not in recorded]:
         print(f"ringgossip {ringgossip.__version__}: {name}", flush=True)
         with TemporaryDirectory() as top:
             recorded[name] = play(name, Path(top).resolve())

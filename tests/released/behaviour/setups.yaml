@@ -25,6 +25,7 @@ programs:
   clutter: &clutter
     - best.pth best_optimizer.pth wandb/a.bin scratch/b.pt run/scratch/c.pt logs/d.txt=1 run/logs/e.txt=1 f.tmp
   games: &games [selfplay.jsonl+, selfplay.jsonl+]
+  replaced: &replaced ["c: selfplay.jsonl+", "c: replaced selfplay.jsonl+"]
 
 setups:
   # --- share: ---------------------------------------------------------------------------------------
@@ -108,6 +109,8 @@ setups:
     share: [{mirror: true, folders: policy}]
     deliver: [{link: true, match: policy}, {}]
     steps: [policy/actor.bin policy/critic.bin meta.json=1, policy/actor.bin policy/critic.bin meta.json=2]
+  games of a replaced machine: {kind: games, share: [{}], steps: *replaced}
+  second_paths: {kind: games, share: [{}], deliver: [{second_paths: false}], steps: *replaced}
   games as copies in one folder: {kind: games, share: [{}], deliver: [{link: false, by_node: false}], steps: *games}
   two trainers: {steps: [best.pth, "c: best.pth", best.pth]}
   by_node: {deliver: [{by_node: true}], steps: [best.pth, "c: best.pth"]}
@@ -174,11 +177,9 @@ setups:
   keep, with markers: {share: [{}], keep: [{newest: 1}], deliver: [{link: true}], steps: [step-1.pt step-1.done=]}
 
   commits:
-    since: [0, 8]
     share: &commits [{mirror: true, commits: true}]
     steps: [actor.pt critic.pt commit, actor.pt, critic.pt commit]
   commits, with a rotation and a symlink:
-    since: [0, 8]
     share: *commits
     steps:
       - step-1/model.pt last->step-1 latest=step-1 commit
@@ -186,7 +187,6 @@ setups:
       - commit
 
   dedupe:
-    since: [0, 9]
     kind: games
     share: [{dedupe: true}]
     deliver: [{dedupe: true}]
@@ -199,11 +199,9 @@ setups:
       - "c: copy.jsonl+"
 
   deliver exclude:
-    since: [0, 10]
     deliver: [{exclude: ["*_optimizer.pth", wandb, /scratch, run/logs]}]
     steps: *clutter
   dedupe, of models:
-    since: [0, 10]
     share: [{dedupe: true}]
     deliver: [{dedupe: true}]
     steps: [best.pth=1, "c: best.pth=1", "c: best.pth=2", best.pth=3]
