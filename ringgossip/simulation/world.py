@@ -488,14 +488,6 @@ class World:
             core = node.core
             node.give(VERB, 0, lambda now: core.order(order.der, now)[1])
 
-    def rotate_keys(self, by: int) -> None:
-        """Sign an order for a new gossip key, and submit it to peer `by`."""
-        self._verb(by, "rotate_keys")
-        node, order = self.nodes[by], self.authority.order_key(self.new_number())
-        if node.core is not None:
-            core = node.core
-            node.give(VERB, 0, core.new_gossip_key, order.packed)
-
     def _check_shared_copy(self, node: Node, record: Record, location: str) -> str:
         """Check a peer's copy on shared storage. Return why it is unusable, or "" if it is usable."""
         name, _, path = location.partition("/")

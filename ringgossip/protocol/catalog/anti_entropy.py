@@ -113,7 +113,6 @@ class AntiEntropy:
         # `backlog.taken` once all is requested that the walk to be counted, and the latest walk, have found.
         self._credit_after = self._walk_after = 0
         self._quota = PeerQuota(settings.units_each_second, settings.units_at_once)
-        self.walks = 0
         self.exchanges = 0  # completed comparisons, including those where the roots matched
         self._sets_due: float | None = None  # until when the first comparison waits for the optional sets
 
@@ -303,7 +302,6 @@ class AntiEntropy:
     # --- Merkle walk ------------------------------------------------------------------------------
 
     def _start(self, peer: PeerId, now: float) -> Out:
-        self.walks += 1
         self._number = self._number % (2**32 - 2) + 1
         sets = [
             *(SETS if peer in self._differs else ()),

@@ -41,7 +41,6 @@ class Bodies:
         self._lifecycle = lifecycle
         self._phases = phases
         self._scheduler = scheduler
-        self.chunk_bytes_wasted = 0
         self.chunk_bytes_not_received = 0  # download bytes saved by compression and deltas
 
     def chunks_in(self, root: bytes, first: int, length: int) -> dict[int, int]:
@@ -84,7 +83,6 @@ class Bodies:
             return False, []
         if length > expected or (length < expected and not pending.compressed):
             # A wrong length counts the same as a wrong hash.
-            self.chunk_bytes_wasted += length
             return False, self.chunk_bad(peer, request, pending.root, index, "wrong length", now)
 
         source.progressed(pending, now)
@@ -104,7 +102,6 @@ class Bodies:
     ) -> None:
         """Account for a chunk that we have already, or no longer request."""
         length = body.length
-        self.chunk_bytes_wasted += length
         if pending is not None and (pull := self._slots.by_root.get(pending.root)) is not None:
             pull.bytes_twice += length
         if source is not None and (body.request, body.index) in source.cancelled:
@@ -163,7 +160,6 @@ class Bodies:
             self._scheduler.zones.received[pull.rank] += whole
         pull.bytes_spared += stored * (whole - length)
         if not stored:
-            self.chunk_bytes_wasted += length
             pull.bytes_twice += length
         return self._scheduler.cancel_others(pull.root, index) if stored and twice else []
 
