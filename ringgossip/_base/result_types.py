@@ -69,11 +69,13 @@ class Result(HasJson, dict[str, Any]):
 
         return property(get)
 
-    def __init__(self, *values: Any, **named: Any) -> None:
+    def __new__(cls, *values: Any, **named: Any) -> Any:
+        # A program keeps a result in its own dataclass, and `asdict` copies each dict from its items.
         if len(values) == 1 and isinstance(values[0], Iterator):
-            # A program keeps a result in its own dataclass, and `asdict` copies each dict from its items.
-            super().__init__(values[0])
-            return
+            return dict(values[0])
+        return super().__new__(cls)
+
+    def __init__(self, *values: Any, **named: Any) -> None:
         given = {**self._defaults, **dict(zip(self._fields, values)), **named}
         if len(values) > len(self._fields) or given.keys() != self._keys.keys():
             raise TypeError(f"{type(self).__name__} takes {', '.join(self._fields)}")
@@ -83,7 +85,7 @@ class Result(HasJson, dict[str, Any]):
     @classmethod
     def read(cls, data: Mapping[str, Any]) -> Self:
         """Build a result from its JSON object."""
-        result = cls.__new__(cls)
+        result: Self = cls.__new__(cls)
         result.update(data)
         return result
 

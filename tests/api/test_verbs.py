@@ -193,7 +193,7 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
     if name == "artifact":
         assert (result.name, result.sequence) == (arguments[2], 2)
     if name == "retire":
-        assert [*result] == (["node", "generation"] if entry == "connect" else ["gone", 1])
+        assert result == {"node": "gone", "generation": 1}
         assert (result.node, result.generation) == ("gone", 1)
 
 
