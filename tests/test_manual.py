@@ -16,7 +16,7 @@ import yaml
 
 import ringgossip
 from ringgossip.cli.app import COMMANDS
-from ringgossip.cli.manual_pages import ALIASES, PAGES, PARTS
+from ringgossip.cli.manual_pages import PAGES, PARTS
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, key_descriptions, load_config
 from ringgossip.config.model import keys_of, leaves
@@ -59,8 +59,7 @@ def test_the_contents_and_help_list_every_page_in_the_same_parts_and_words() -> 
         (part, [(name, PAGES[name], about) for name, about in pages.items()]) for part, pages in PARTS.items()
     ]
     assert {f"{name}.md" for name in PAGES} == set(TEXTS) - {"README.md"}
-    assert {*PAGES, *ALIASES} & COMMANDS.keys() == {"members"}  # A topic hides `help COMMAND`.
-    assert not PAGES.keys() & ALIASES.keys()
+    assert not PAGES.keys() & COMMANDS.keys()  # `help` would show the command.
 
 
 def test_the_title_of_a_page_is_its_name() -> None:

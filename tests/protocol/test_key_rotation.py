@@ -2,8 +2,15 @@
 
 from ringgossip.events import PeerLost
 from ringgossip.simulation.faults.builtin import Partition
+from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.world import PeerSpec, World
 from tests.helpers.cores import core, world_of
+
+
+def rotate_keys(world: World) -> None:
+    """Submit an order for a new gossip key to the first node."""
+    order = world.authority.order_key(world.new_number())
+    world.nodes[0].give(VERB, 0, core(world, 0).new_gossip_key, order.packed)
 
 
 def keys(world: World) -> list[tuple[int, bool]]:
@@ -21,7 +28,7 @@ def everybody_is_there(world: World) -> bool:
 def test_all_members_rotate_keys_without_losing_a_peer() -> None:
     world = world_of(*[PeerSpec(f"n{index}") for index in range(8)])
     world.run(10.0)
-    world.rotate_keys(by=0)
+    rotate_keys(world)
     world.run(5.0)
     assert keys(world) == [(2, False)] * 8, "all open packets with it before anybody seals so"
     world.run(15.0)
@@ -38,7 +45,7 @@ def test_crashed_or_partitioned_node_learns_the_key_on_return() -> None:
     world.crash(5)
     world.plan([Partition(at=world.now, group=(3, 4), seconds=100.0)])
     world.run(0.1)
-    world.rotate_keys(by=0)
+    rotate_keys(world)
     world.run(100.0)
     assert world.nodes[3].keys == world.nodes[4].keys == [world.authority.cluster]
     world.restart(5)

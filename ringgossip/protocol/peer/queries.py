@@ -245,7 +245,6 @@ class Queries(MemberQueries):
         self.artifacts = views.artifacts
         self.find = search.find
         self.explain = explainer.explain
-        self.held_back_by_breakers = explainer.held_back
         self.why_not_here = explainer.why_not_here
         self.stall_cause = explainer.stall_cause
 

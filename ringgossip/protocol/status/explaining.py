@@ -273,11 +273,6 @@ class Explainer:
         )
         return said.removesuffix(".") or f"version {record.sequence} is known"
 
-    def held_back(self, now: float) -> tuple[str, str] | None:
-        """Return an artifact whose holders are all blocked by circuit breakers, with cause and advice."""
-        found = self._unreachable(now)
-        return found and (found[0], f"{found[1]} Check that its port is open")
-
     def _unreachable(self, now: float) -> tuple[str, str] | None:
         waiting = [pull.record for pull in self._transfer.pulls()]
         waiting += [parked.record for parked in islice(self._transfer.unserved, 64)]

@@ -88,13 +88,11 @@ def test_catalogs_converge_and_then_stop_walking(mine: list[int], theirs: list[i
             break
         now += 0.25
     assert alice.catalog.root == bob.catalog.root
-    walks = alice.machine.walks + bob.machine.walks
     while now < 60.0:
         now += 0.25
         for side in (alice, bob):
             if side.machine.next_wakeup() <= now:
                 assert talk(alice, bob, [(side, side.machine.wake(now))], now) <= 1
-    assert alice.machine.walks + bob.machine.walks == walks
     assert alice.machine.exchanges
     assert bob.machine.exchanges
 
@@ -104,8 +102,8 @@ def test_difference_resolved_by_rumors_starts_no_walk() -> None:
     side.machine.link_opened(B, 0.0)
     side.machine.heard_root(B, b"another!", 0.0)
     side.machine.heard_root(B, side.catalog.root, 0.3)
-    side.machine.wake(2.0)
-    assert side.machine.walks == 0
+    sent = [effect.message for effect in side.machine.wake(2.0) if isinstance(effect, Send)]
+    assert not any(isinstance(message, DigestStep) for message in sent)
 
 
 def test_dials_to_unlinked_differing_partner_are_rate_limited() -> None:

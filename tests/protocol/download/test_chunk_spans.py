@@ -147,13 +147,14 @@ def test_span_completes_a_download_and_counts_its_duplicates_once(duplicates: tu
     manifest = manifest_of(4)
     puller, record = pulling(manifest, A)
     bodies, (_, request, _) = puller.transfer.bodies, puller.asked()[0]
+    pull = puller.pull
     for index in duplicates:
         puller.deliver(A, request, index)
     [accepted] = bodies.body_arrives(A, request, 0, 4 * CHUNK, 0.0)
     assert accepted == AcceptBody(A, request, record.root, 0, 4 * CHUNK, manifest.hashes, (CHUNK,) * 4)
     puller.see(bodies.chunk_stored(A, request, record.root, 0, 4 * CHUNK, 0.0))
     assert puller.finished == [record]
-    assert (bodies.chunk_bytes_wasted, bodies.chunk_bytes_not_received) == (len(duplicates) * CHUNK, 0)
+    assert (pull.bytes_twice, bodies.chunk_bytes_not_received) == (len(duplicates) * CHUNK, 0)
 
 
 def test_span_beyond_the_end_counts_as_a_bad_chunk() -> None:

@@ -241,7 +241,7 @@ def test_chunks_arriving_after_a_refusal_are_accepted_and_reason_kept() -> None:
     refuse(first)
     assert puller.deliver(*first[0]) and puller.deliver(*first[-1])
     puller.check()
-    assert puller.transfer.bodies.chunk_bytes_wasted == 0
+    assert puller.pull.bytes_twice == 0
     assert why in puller.transfer.progress.refusals(puller.pull)
     # Later requests are refused entirely, and must not accumulate while the budget stays spent.
     source = puller.transfer.scheduler.sources[A]

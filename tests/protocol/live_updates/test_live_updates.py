@@ -19,7 +19,7 @@ from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.world import PeerSpec, World
-from ringgossip.wire.messages import Batch, Holding, HoldingsList, News
+from ringgossip.wire.messages import Batch, DigestStep, Holding, HoldingsList, News
 from tests.helpers.cores import (
     KB,
     act,
@@ -148,12 +148,11 @@ def test_busy_fleet_neither_gossips_nor_walks(received, joined) -> None:
     world = fleet(joined=joined)
     for _ in range(15):
         play(world, *PLAYERS, seconds=5.0)
-    walks = [node.core.machines.anti_entropy.walks for node in world.nodes]
     received.clear()
     for _ in range(36):
         play(world, *PLAYERS, seconds=5.0)
     versions = 36 * len(PLAYERS)
-    assert [node.core.machines.anti_entropy.walks for node in world.nodes] == walks
+    assert not received[DigestStep]
     assert received[News] == versions
     assert received[Batch] == 3 * len(PLAYERS)
     assert received[Holding] < 7 * versions  # Four holders that each notify seven peers would send 28.

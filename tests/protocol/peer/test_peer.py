@@ -38,6 +38,7 @@ from ringgossip.simulation.world import World
 from ringgossip.wire.messages import (
     MESSAGES,
     Certificates,
+    DigestStep,
     GetChunks,
     GetPages,
     Have,
@@ -131,9 +132,10 @@ def test_converged_peers_stop_anti_entropy_walks() -> None:
     world = together(3)
     published(world, 0)
     world.run(5.0)
-    walks = [core(world, index).machines.anti_entropy.walks for index in range(3)]
+    steps = []
+    world.checks.watch(DigestStep, lambda node, send: steps.append(send))
     world.run(60.0)
-    assert [core(world, index).machines.anti_entropy.walks for index in range(3)] == walks
+    assert steps == []
 
 
 def test_changed_metadata_moves_no_chunk() -> None:
