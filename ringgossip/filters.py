@@ -184,47 +184,32 @@ def _same(one: object, other: object) -> bool:
 
 
 # --- filters in node metadata -----------------------------------------------------------------
-# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE}]` in JSON, which older releases keep and ignore. A
-# peer that does not see a filter does not count that node's copy, and chooses one more holder. So a filter
-# that is too long to advertise costs an extra copy, never a missing one.
-#
-# Its `exclude` is a second ability, `skip:[KIND,GLOB,{KEY:VALUE},[GLOB]]`. Releases before 0.10.0 read only
-# the first, and so still send the node its games at once.
+# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE},EXCLUDE...]` in JSON. A peer that does not see a
+# filter does not count that node's copy, and chooses one more holder. So a filter that is too long to
+# advertise costs an extra copy, never a missing one.
 
 _PREFIX = "want:"
-_SKIP = "skip:"
 _MAX_WORD = 128  # the limit of every text in node metadata
 _MAX_BYTES = 400  # for all filters together: a third of the metadata's size limit
 
 
 def with_filters(abilities: frozenset[str], filters: Iterable[Filter]) -> frozenset[str]:
     """Return `abilities` with those of `filters` that fit, in place of any earlier ones."""
-    filters, ours = list(filters), set[str]()
+    ours: set[str] = set()
     for wanted in filters:
-        if wanted.exclude and wanted._replace(exclude=()) in filters:
-            continue
-        fields = [wanted.kind, wanted.match, dict(wanted.conditions)]
-        words = {
-            _word(_PREFIX, fields),
-            *([_word(_SKIP, [*fields, wanted.exclude])] if wanted.exclude else []),
-        }
-        are_valid = all(len(word) <= _MAX_WORD and word.isprintable() for word in words)
-        if are_valid and len("  ".join(ours | words)) <= _MAX_BYTES:
-            ours |= words
-    return frozenset(word for word in abilities if not word.startswith((_PREFIX, _SKIP))) | ours
-
-
-def _word(prefix: str, fields: list[Any]) -> str:
-    return prefix + json.dumps(fields, separators=(",", ":"))
+        fields = [wanted.kind, wanted.match, dict(wanted.conditions), *wanted.exclude]
+        word = _PREFIX + json.dumps(fields, separators=(",", ":"))
+        is_valid = len(word) <= _MAX_WORD and word.isprintable()
+        if is_valid and len("  ".join({*ours, word})) <= _MAX_BYTES:
+            ours.add(word)
+    return frozenset(word for word in abilities if not word.startswith(_PREFIX)) | ours
 
 
 @lru_cache(maxsize=256)
 def filters_of(abilities: frozenset[str]) -> tuple[Filter, ...]:
     """Return the filters that a member advertises, ignoring those that we cannot read."""
-    words = sorted(word for word in abilities if word.startswith((_PREFIX, _SKIP)))
-    found = list(filter(None, map(_read_word, words)))
-    narrowed = [wanted._replace(exclude=()) for wanted in found if wanted.exclude]
-    return tuple(wanted for wanted in found if wanted not in narrowed)
+    words = sorted(word for word in abilities if word.startswith(_PREFIX))
+    return tuple(filter(None, map(_read_word, words)))
 
 
 def _read_word(word: str) -> Filter | None:
@@ -232,10 +217,8 @@ def _read_word(word: str) -> Filter | None:
         fields = json.loads(word.partition(":")[2])
     except ValueError:
         return None
-    if isinstance(fields, list) and word.startswith(_PREFIX):
-        fields.append([])
     match fields:
-        case [str(kind), str(glob), dict(given), list(exclude)]:
+        case [str(kind), str(glob), dict(given), *exclude]:
             are_values = all(isinstance(value, Value) for value in given.values())
             if are_values and all(isinstance(pattern, str) for pattern in exclude):
                 return Filter(kind, glob, tuple(sorted(given.items())), tuple(exclude))

@@ -60,7 +60,6 @@ CODES: Final = {
     "certificate_expires": ERROR,
     "address_taken": ERROR,
     "token_ends": ERROR,
-    "plain_text": WARNING,
     "folder_stalled": WARNING,
     "artifacts_lost": WARNING,
     "not_published": WARNING,

@@ -273,9 +273,6 @@ def wait_command(
         artifact = client.wait_for(kind, name, timeout=timeout, delivered=delivered, **which)
     if artifact.warning:
         note(f"warning: {artifact.warning}")
-    if not artifact.path and not as_json:  # from a peer of 0.4.0 or older
-        note(f"warning: {name} has no path, because this node stores it as a delta: open your own file")
-        return
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
 
 

@@ -364,7 +364,7 @@ def _parse_seeds(seeds: str) -> tuple[str, ...]:
 def _default_seeds(data: Path | None) -> tuple[str, ...]:
     """Return seed addresses from the local peer's member list; none if no peer is selected.
 
-    A seed must be alive, enrolled, not ephemeral, and recent enough to admit token nodes.
+    A seed must be alive, enrolled, and not ephemeral.
     """
     from ringgossip.protocol.membership.node_metadata import JOINED
 
@@ -382,7 +382,7 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
         for member in members
         if member["state"] == "alive"
         and member["addresses"]
-        and JOINED not in member.get("abilities", ())
+        and JOINED not in member["abilities"]
         and not member["ephemeral"]
     ]
     if not found:
@@ -431,7 +431,8 @@ def rotate_keys_command(path: Path | None, output: Path | None, data: Path | Non
     if is_order:
         packed = _read_key_order(path)
         with local_client(data) as client:
-            _print_rotation(client.new_gossip_key(packed), as_json)
+            client.new_gossip_key(packed)
+        _print_rotation(as_json)
         return
     order = order_gossip_key(path)
     if output is not None:
@@ -442,9 +443,9 @@ def rotate_keys_command(path: Path | None, output: Path | None, data: Path | Non
         keep_gossip_key(path, order)
         return
     with local_client(data) as client:
-        waits_for = client.new_gossip_key(order.packed)
+        client.new_gossip_key(order.packed)
     keep_gossip_key(path, order)
-    _print_rotation(waits_for, as_json)
+    _print_rotation(as_json)
 
 
 def _read_key_order(file: Path) -> bytes:
@@ -456,9 +457,6 @@ def _read_key_order(file: Path) -> bytes:
         raise UsageError(f"{file} is not an order for a gossip key: {how}") from None
 
 
-def _print_rotation(waits_for: list[str], as_json: bool) -> None:
+def _print_rotation(as_json: bool) -> None:
     text = "The new gossip key is being sent to all members; older keys stop working in about a minute."
-    if names := ", ".join(waits_for):
-        text = f"The new gossip key was sent, but is not used until these upgrade or leave: {names}\n"
-        text += "Their release does not support key rotation."
-    emit({"waits_for": waits_for}, as_json, lambda: text)
+    emit({"waits_for": []}, as_json, lambda: text)

@@ -39,8 +39,9 @@ def collected_command(
     if num_players is not None:
         found = [each for each in found if each.path.stem.endswith(f"_{num_players}p")]
     shown: dict[str, Any] = {"databases": [each.as_dict() for each in found]}
-    shown |= {key: collected[key] for key in ("left_out", "refused", "paused", "behind", "troubles")}
-    shown["skipped"] = collected.get("skipped", [])  # Peers of release 0.2.0 do not report `skipped`.
+    shown |= {
+        key: collected[key] for key in ("left_out", "refused", "paused", "behind", "troubles", "skipped")
+    }
     if len(found) == 1:
         shown |= shown["databases"][0]
     if since is not None:

@@ -403,7 +403,7 @@ def check_members(status: Status, members: Members) -> list[Finding]:
     versions = Counter(str(member["software"]) or "an unknown version" for member in alive)
     report = ", ".join(f"{version} on {count}" for version, count in sorted(versions.items()))
     if len(versions) > 1:
-        report += ": they work together; see `ringgossip help upgrade-or-downgrade`"
+        report += ": they work together"
     return [well("members", text), well("versions", report)]
 
 
@@ -448,11 +448,10 @@ def _is_lossy(link: Mapping[str, Any]) -> bool:
     return bool(loss and rtt and _ETHERNET_MSS / rtt * (1.5 / loss) ** 0.5 < 12.5e6)
 
 
-def check_reachability(reach: Members | None, advertised: bool) -> list[Finding]:
+def check_reachability(reach: Members, advertised: bool) -> list[Finding]:
     """Report whether others could connect back to this node's addresses."""
     if not reach:
-        why = "no other node is connected" if reach is not None else "the peer here is too old to ask others"
-        return [unknown("port", f"{why}, so the port cannot be tested")]
+        return [unknown("port", "no other node is connected, so the port cannot be tested")]
     got_there: dict[str, list[str]] = {}
     failed: dict[str, str] = {}
     for member in reach:
@@ -472,9 +471,9 @@ def check_reachability(reach: Members | None, advertised: bool) -> list[Finding]
     return [well("port", f"{text}; this node connects to the others itself. Open the port if you can")]
 
 
-def check_datagrams(reach: Members | None) -> list[Finding]:
+def check_datagrams(reach: Members) -> list[Finding]:
     """Report whether UDP works, and up to which size, from the peer's round trips of full-size datagrams."""
-    sizes = {str(member["member"]): member["datagram"] for member in reach or ()}
+    sizes = {str(member["member"]): member["datagram"] for member in reach}
     sizes = {name: size for name, size in sizes.items() if size is not None}
     if reach and not sizes:
         return [well("UDP", "not used: nodes that joined by a token use only TCP")]
@@ -493,9 +492,9 @@ def check_datagrams(reach: Members | None) -> list[Finding]:
     return [well("UDP", f"datagrams of {largest} bytes, the maximum size, pass to {names_text(list(sizes))}")]
 
 
-def check_clock(reach: Members | None) -> list[Finding]:
+def check_clock(reach: Members) -> list[Finding]:
     """Compare this machine's clock with the median of the other nodes' clocks."""
-    ahead = sorted(member["clock"] for member in reach or () if member["clock"] is not None)
+    ahead = sorted(member["clock"] for member in reach if member["clock"] is not None)
     if not ahead:
         return [unknown("clock", "there is no node to compare it with")]
     middle = ahead[len(ahead) // 2]
@@ -737,7 +736,7 @@ class _PeerReport:
 
     status: dict[str, Any] | None = None
     members: _Rows = field(default_factory=list)
-    reach: _Rows | None = None  # None if the peer is too old to have other nodes test its reachability.
+    reach: _Rows = field(default_factory=list)
     silence: OperationFailed | None = None
 
 
@@ -748,11 +747,7 @@ def _ask_peer(data: Path | None) -> _PeerReport:
         return _PeerReport()
     try:
         with connect(data) as client:
-            status, members = client.status(), client.members()
-            try:
-                return _PeerReport(status, members, client.reachability())
-            except UsageError:
-                return _PeerReport(status, members)
+            return _PeerReport(client.status(), client.members(), client.reachability())
     except OperationFailed as error:
         return _PeerReport(silence=error)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from ringgossip._base.text import names_text, quoted, utc_text
+from ringgossip._base.text import quoted, utc_text
 from ringgossip.cli.authority import authority_and_subject, locate, name_of_token, order_option, write_output
 from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit
@@ -58,7 +58,7 @@ def extend_command(
         with local_client(data) as client:
             answer = client.extend(order)
         end = answer.not_after
-        result |= {"handed": True, "too_old": answer.too_old}
+        result["handed"] = True
     if str(output) == "-":
         click.echo(order.hex())
         return
@@ -100,7 +100,4 @@ def _text(result: dict[str, Any], changed: bool) -> str:
     text = f"{token} is valid until {end}; the order is being sent to all members."
     if not changed:
         text = f"{token} was already valid until {end}. To end it sooner, revoke it."
-    if old := result["too_old"]:
-        names = names_text(old, len(old))
-        text += f"\nThese members run an older release, which keeps the original end; upgrade them: {names}"
     return text

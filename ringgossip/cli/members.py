@@ -76,7 +76,7 @@ def node_named(word: str, members: Sequence[Mapping[str, Any]]) -> str:
 
 def is_refused(member: Mapping[str, Any]) -> bool:
     """Return whether a member is listed as left because its release is too old."""
-    return member["state"] == "left" and is_too_old(member.get("software", ""))
+    return member["state"] == "left" and is_too_old(member["software"])
 
 
 def _state(member: dict[str, Any]) -> str:
@@ -84,6 +84,6 @@ def _state(member: dict[str, Any]) -> str:
     if is_refused(member):
         return "refused"
     closed = [route for route, state in member["breakers"].items() if state == "open"]
-    is_leaving = member["state"] == "alive" and "leaving" in member.get("abilities", ())  # after a drain
+    is_leaving = member["state"] == "alive" and "leaving" in member["abilities"]  # after a drain
     state = "alive, leaving" if is_leaving else str(member["state"])
     return f"{state}, no {' or '.join(closed)}" if closed else state

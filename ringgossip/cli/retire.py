@@ -195,7 +195,7 @@ def _preview(
 
     with local_client(data) as client:
         if generation is None and not name.startswith(TOKEN_NAMES):
-            hidden = _hidden(client.artifacts(origin=name))  # Older peers answer this too.
+            hidden = _hidden(client.artifacts(origin=name))
         else:
             hidden = _hidden(client.signed_by(name, generation=generation))
         names = {member["name"] for member in client.members()}

@@ -1,7 +1,7 @@
 """The `status` command.
 
 The first line is the health summary (`verdict`). Exit code 0 if the peer is healthy or degraded, even if it
-is alone; 1 if it is unhealthy or not running. The peer may be an older release, which reports fewer keys.
+is alone; 1 if it is unhealthy or not running.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,7 +14,7 @@ from ringgossip._base.text import bytes_text, count_text, names_text, printable,
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.cli.transfers import waiting_table
-from ringgossip.problems import ERROR, FATAL, HEALTHY, USUAL_IN_A_SMALL_CLUSTER, WARNING, Problem
+from ringgossip.problems import HEALTHY, USUAL_IN_A_SMALL_CLUSTER, Problem
 
 _MAX_ROWS = 4  # of each table, without --all
 
@@ -57,20 +57,8 @@ def status_command(everything: bool, data: Path | None, as_json: bool) -> int:
 
 
 def problems_of(status: Mapping[str, Any]) -> list[Problem]:
-    """Return the problems in a peer's status, the worst first. An older release has only sentences."""
-    if "problems" in status:
-        return [Problem.read(one) for one in status["problems"]]
-    texts = {} if status["status"] == HEALTHY else {status["verdict"]: ERROR if status["healthy"] else FATAL}
-    if bucket := (status.get("bucket") or {}).get("problem"):
-        texts.setdefault(bucket, ERROR)
-    for text in status.get("warnings", ()):
-        texts.setdefault(text, WARNING)
-    found = [Problem("plain_text", severity, text, "") for text, severity in texts.items()]
-    for file in status.get("shared", {}).get("files", ())[:1]:
-        found.append(
-            Problem("not_published", WARNING, f"{file['path']} is not published: {file['reason']}", "")
-        )
-    return found
+    """Return the problems in a peer's status, the worst first."""
+    return [Problem.read(found) for found in status["problems"]]
 
 
 def folders_text(folders: Sequence[Mapping[str, str]]) -> str:
@@ -215,8 +203,6 @@ def _tables(status: Mapping[str, Any]) -> Iterator[tuple[Sequence[str], list[Seq
     yield ("shared, but not published", "because"), [(file["path"], file["reason"]) for file in skipped]
     delivered = status.get("delivered", {})
     yield ("not delivered", "because"), [(one["path"], one["reason"]) for one in delivered.get("files", ())]
-    if "problems" not in status:  # Since 0.4.0 each of these is a problem.
-        yield ("command of `deliver:`",), [(line,) for line in delivered.get("commands_failed", ())]
     yield ("kept version", "size", "stays because"), [
         (entry["artifact"], bytes_text(entry["size"]), entry["reason"])
         for entry in status.get("kept", {}).get("versions", ())

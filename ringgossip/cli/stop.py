@@ -1,9 +1,6 @@
 """The command `stop`: stop the local peer as SIGTERM does, wait, and report what stayed behind."""
 
-import os
-import signal
-import time
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +11,6 @@ from ringgossip.api.connection import SILENCE, Broken, Connection, PeerNotRunnin
 from ringgossip.cli.options import data_folder, data_option, json_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import OperationFailed
-
-_POLL_INTERVAL = 0.1
 
 
 @click.command("stop")
@@ -32,7 +27,9 @@ def stop_command(data: Path | None, as_json: bool) -> int:
     with closing(_connect(folder)) as connection:
         connection.send({"call": "stop", "with": {}})
         answer = _final_answer(connection, folder)
-    report = answer["result"] if "result" in answer else _stop_by_signal(folder)
+    if "error" in answer:  # Only a standalone peer has this call.
+        raise OperationFailed(f"the peer on {folder} is embedded in a program: stop that program instead")
+    report = answer["result"]
     for warning in () if as_json else report["warnings"]:
         note(f"warning: {warning}")
     emit(report, as_json, lambda: _text(report))
@@ -59,29 +56,8 @@ def _final_answer(connection: Connection, data: str) -> dict[str, Any]:
     return message
 
 
-def _stop_by_signal(data: str) -> dict[str, Any]:
-    """Stop a peer that lacks the call `stop`, such as one that has run since before an upgrade."""
-    with closing(Connection(data)) as connection:
-        connection.send({"call": "attach", "with": {"program": f"stop-{os.getpid()}"}})
-        about = connection.receive(SILENCE).get("progress", {})
-    if not about.get("standalone"):
-        # An embedded peer may be a thread of the trainer, which SIGTERM would end.
-        raise OperationFailed(f"the peer on {data} is embedded in a program: stop that program instead")
-    if not (process := lock_holder(data)):
-        raise OperationFailed(
-            f"the peer on {data} runs an older release, and its process is not visible here: send it SIGTERM"
-        )
-    with suppress(ProcessLookupError):
-        os.kill(int(process), signal.SIGTERM)
-    while lock_holder(data) == process:
-        time.sleep(_POLL_INTERVAL)
-    return {"node": about["name"], "left_behind": None, "warnings": []}
-
-
 def _text(report: dict[str, Any]) -> str:
     node, left_behind = report["node"], report["left_behind"]
-    if left_behind is None:
-        return f"{node} has stopped. It ran an older release, so only its log says what stayed behind."
     if left_behind:
         return f"{node} has stopped. Stayed behind: {names_text(left_behind, 20)}."
     return f"{node} has stopped. Nothing stayed behind."

@@ -23,7 +23,7 @@ from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table
 from ringgossip.cli.transfers import time_left
 from ringgossip.errors import PeerGone
-from ringgossip.problems import ERROR, Problem
+from ringgossip.problems import Problem
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -144,8 +144,7 @@ def _wrapped(problems: str, width: int, most: int, more: int) -> str:
 
 
 def _problems(seen: Cluster) -> str:
-    """Return the table of problems. A peer of an older release has only the sentences in `trouble`."""
-    plain = [{"severity": ERROR, "text": each["text"], "nodes": [each["node"]]} for each in seen["trouble"]]
+    """Return the table of problems."""
     hosts = short_labels(seen["nodes"])
     rows = [
         (
@@ -153,7 +152,7 @@ def _problems(seen: Cluster) -> str:
             each["severity"],
             Problem.read(each).message,
         )
-        for each in seen.get("problems", plain)
+        for each in seen["problems"]
     ]
     return table(("node", "severity", _ADVICE), rows) if rows else ""
 

@@ -9,7 +9,6 @@ import click
 from ringgossip._base.text import bytes_text, estimate_text, names_text, nodes_text, rate_text, seconds_text
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import count_only, cut, emit, table
-from ringgossip.errors import OperationFailed, PeerGone
 
 _MAX_WAITING = 20
 
@@ -21,12 +20,7 @@ def transfers_command(data: Path | None, as_json: bool) -> None:
     """Show the local peer's downloads and uploads: progress, rate, sources and destinations."""
     with local_client(data) as client:
         transfers = client.transfers()
-        try:
-            uploads = client.uploads()
-        except PeerGone:
-            raise
-        except OperationFailed:  # the running peer is an older release without this request
-            uploads = []
+        uploads = client.uploads()
         status = client.status()
     waiting, links = status.get("queue", {}), {link["peer"]: link for link in status.get("links", ())}
     for entry in transfers:

@@ -73,7 +73,6 @@ _FIRST_TERMS: Final = (
     8  # the fields of `VersionAttributes` in 0.3.0; later ones are left out while they have their defaults
 )
 _ATTRS: Final = 12  # index of the `attrs` field in the body
-_TRIES: Final = 4096  # nonces tried by `_smaller` (about 10 ms), needed only at the maximum sequence
 
 
 @lru_cache(maxsize=4096)
@@ -502,13 +501,11 @@ def make_record(
     cluster: str,
     sign: Callable[[bytes], bytes],
     withdrawn: bool = False,
-    above: Record | None = None,
     attrs: VersionAttributes = NO_ATTRS,
 ) -> Record:
     """Encode and sign a record. Raises `UsageError` if members would not admit it.
 
-    `sign` returns the 64-byte Ed25519 signature by the key of `signer`. `above` is a record with the same
-    sequence that the new one must replace, even on peers that break the tie by the smaller hash.
+    `sign` returns the 64-byte Ed25519 signature by the key of `signer`.
 
     A long name with much metadata may leave no room for all of `attrs`. The caller must then report
     `dropped_protections`.
@@ -525,8 +522,6 @@ def make_record(
         extended = (*fields, withdrawn) if attrs == NO_ATTRS else (*fields, withdrawn, _encoded(attrs))
         fields = extended if withdrawn or len(extended) > _ATTRS else fields
         body: bytes = msgpack.packb(fields)
-        if above is not None:
-            body = _smaller(extended, above.hash) or body
     except (OverflowError, UnicodeEncodeError) as error:
         raise UsageError(f"this cannot be written in a record: {error}") from None
     problem = _problem(fields)
@@ -549,20 +544,6 @@ def _length(body: bytes) -> int:
 def _fits(fields: tuple[Any, ...], attrs: VersionAttributes) -> bool:
     """Return whether a record with these fields has room for `attrs`."""
     return _length(msgpack.packb((*fields, _encoded(attrs)))) <= MAX_RECORD_BYTES
-
-
-def _smaller(fields: tuple[Any, ...], limit: bytes) -> bytes | None:
-    """Append a nonce to `fields` so that the body hashes below `limit`; return the body, or None.
-
-    Picks the largest such hash found, which leaves room for many later records with still smaller hashes.
-    """
-    best, found = b"", None
-    for number in range(_TRIES):
-        body: bytes = msgpack.packb((*fields, number))
-        hash_ = hash_bytes(body)
-        if best < hash_ < limit:
-            best, found = hash_, body
-    return found
 
 
 def record_signed_bytes(cluster: str, body: bytes) -> bytes:

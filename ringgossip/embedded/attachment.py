@@ -120,9 +120,9 @@ class Attachment:
 
     def _check_folders(self, config: PeerConfig) -> None:
         """Refuse a peer that was running already if it would not send our files, and warn of deliveries."""
-        folders = self._client.status().get("folders") if config.share or config.deliver else None
-        if folders is None:  # An older peer does not list them.
+        if not (config.share or config.deliver):
             return
+        folders = self._client.status()["folders"]
         used = {(row["use"] == "deliver", row["kind"], os.path.realpath(row["folder"])) for row in folders}
         peer = f"the peer that already runs on {self.data}"
         remedy = "restart it with that folder, or give this program its own `data:`"
@@ -188,8 +188,6 @@ class Attachment:
             self._release()
             if isinstance(problem, PeerGone):
                 return False
-            if type(problem) is OperationFailed:
-                raise self._in_use() from None
             raise
         self.about, self._client = reply["progress"], client
         self._connection, self._process = connection, process
@@ -199,12 +197,6 @@ class Attachment:
         self.generation += 1
         self._watching.start()
         return True
-
-    def _in_use(self) -> StoreError:
-        """Return the error for a peer of an older release, which does not support attaching."""
-        with Client(self.data) as client:
-            pid = client.status()["pid"]
-        return StoreError(f"{self.data} is in use by process {pid}: stop it, or choose another `data:`")
 
     def _release(self) -> None:
         with _claiming:

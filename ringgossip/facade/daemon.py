@@ -5,12 +5,11 @@ import threading
 import time
 import warnings
 from collections.abc import Generator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from ringgossip.embedded.loops import in_thread, sleep
-from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.errors import UsageError
 from ringgossip.facade.errors import builtin_errors
 from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncResponse, SyncStrategy, games_in
 from ringgossip.facade.syncing import SyncFacade
@@ -186,8 +185,7 @@ class AutoSyncDaemon:
             try:
                 kind = _KINDS_BY_SUFFIX.get(path.suffix.lower(), "models")
                 source: dict[str, Any] = {"path": path}
-                with suppress(OperationFailed):  # A peer of 0.3.0 or older lacks the verb.
-                    source |= await self._local.call("shared_as", kind, path)
+                source |= await self._local.call("shared_as", kind, path)
                 receipts.append(await self._local.call("publish", kind, copies=1, **source))
             finally:
                 self._publishing.discard(path)

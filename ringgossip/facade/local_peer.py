@@ -22,7 +22,7 @@ from ringgossip.config.environment import standalone_data, token_in_environment
 from ringgossip.embedded.launching import guess_data
 from ringgossip.embedded.loops import converse, in_thread
 from ringgossip.embedded.peer import BackgroundPeer
-from ringgossip.errors import OperationFailed, PeerGone, RinggossipError, StoreError, UsageError
+from ringgossip.errors import PeerGone, RinggossipError, StoreError, UsageError
 
 
 class LocalPeer:
@@ -78,12 +78,7 @@ class LocalPeer:
     async def hurry_downloads(self, **keywords: Any) -> Any:
         """Await `trigger_priority_sync`, limited to what the peer downloads anyway."""
         call = VERBS["trigger_priority_sync"].call((), keywords)
-        try:
-            return await self._converse(call._replace(name="hurry_downloads"))
-        except OperationFailed as error:
-            if "knows no call" not in str(error):
-                raise
-        return await self._converse(call)  # A peer of 0.10.0 or older can only download everything.
+        return await self._converse(call._replace(name="hurry_downloads"))
 
     async def _converse(self, call: Call) -> Any:
         def connect() -> Client:

@@ -214,11 +214,8 @@ def why_out_of_date(certificate: NodeCertificate, wall: float) -> str | None:
     return "its certificate has expired" if wall > certificate.not_after else None
 
 
-def why_refused(error: Exception, joined: bool = False) -> str:
-    """Return a one-line explanation of a failed TLS handshake, for the log.
-
-    `joined` is true if this node is a token node.
-    """
+def why_refused(error: Exception) -> str:
+    """Return a one-line explanation of a failed TLS handshake, for the log."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not of this cluster ({error.verify_message})"
     if isinstance(error, ssl.SSLEOFError | ConnectionError | socket.timeout):
@@ -228,8 +225,6 @@ def why_refused(error: Exception, joined: bool = False) -> str:
     reason = getattr(error, "reason", None) or str(error)
     alert = _ALERT.search(reason.upper())
     word = alert[1].replace(" ", "_") if alert else ""
-    if joined and word == "UNKNOWN_CA":
-        return "it belongs to another cluster, or runs version 0.1.0, which knows no tokens: upgrade it"
     known = _TLS_ALERTS.get(word) if alert else _TLS_REASONS.get(reason)
     return known or f"TLS handshake failed ({reason})"
 
@@ -240,8 +235,7 @@ def rejected_server_name(error: Exception) -> bool:
 
 
 _TLS_REASONS = {
-    "CALLBACK_FAILED": "it did not show that it knows this cluster: it is not a member, "
-    "or runs version 0.1.0 where UDP is blocked: then upgrade it",
+    "CALLBACK_FAILED": "it did not show that it knows this cluster: it is not a member",
     "HTTP_REQUEST": "it spoke plain HTTP, not TLS",
     "WRONG_VERSION_NUMBER": "it spoke plain text, not TLS",
     "UNSUPPORTED_PROTOCOL": "it offered an older TLS than 1.3",

@@ -26,7 +26,7 @@ class MemberMetadata:
     # Flags for the optional protocol features that the member supports.
     abilities: frozenset[str] = frozenset()
     host: str = ""  # a token node's host name
-    zone: str = ""  # where it is; empty if its node.yaml does not say, or its release has no zones
+    zone: str = ""  # where it is; empty if its node.yaml does not say
 
 
 MemberFacts = MemberMetadata  # A running program of an earlier release imports this name late.

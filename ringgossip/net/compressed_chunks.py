@@ -58,8 +58,8 @@ class CompressedChunks:
         self._lock = Lock()
 
     def get(self, chunk: SendChunk, *, is_verified: bool = True) -> bytes | None:
-        """Return the cached compressed form of a chunk, unless the requester needs or may get another."""
-        found = self._find(chunk, as_planes=True, is_verified=is_verified) if chunk.accepts_planes else None
+        """Return the cached compressed form of a chunk, unless the requester may get a smaller one."""
+        found = self._find(chunk, as_planes=True, is_verified=is_verified)
         if found is not None or chunk.try_planes:
             return found
         return self._find(chunk, as_planes=False, is_verified=is_verified)

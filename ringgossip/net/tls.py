@@ -278,7 +278,7 @@ class Handshaker:
                 stream.close()
 
     def _why(self, error: Exception) -> str:
-        return why_refused(error, self._credentials.certificate.grant is not None)
+        return why_refused(error)
 
     async def _handshake_tls(self, stream: TlsStream, address: Address) -> Verified | Refused | TlsStream:
         members_only = stream.socket.context in map(self._credentials.ssl_context, (False, True))

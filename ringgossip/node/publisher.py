@@ -312,18 +312,11 @@ class Publisher:
             )
         if not self._is_listed(key.kind, key.name):  # Only a new or revived name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name, ending))
-        if what.reading.link_to and not (what.is_committed or core.query.all_members_take_symlinks()):
-            reason = "it links to a step of several machines, which needs 0.8.0 on all members: upgrade them"
-            raise Postponed(f"{what.source} was not published: {reason}", reason)
         before = core.query.visible(key)
         recycle = before is not None and not core.query.is_pulled(before.root)
-        may_be_empty = core.query.all_members_take_empty_models()
-        has_any_name = core.query.all_members_take_any_games_name()
-        return partial(self._prepare, what, core.query.record(key), recycle, may_be_empty, has_any_name)
+        return partial(self._prepare, what, core.query.record(key), recycle)
 
-    def _prepare(
-        self, what: Publication, known: Record | None, recycle: bool, may_be_empty: bool, has_any_name: bool
-    ) -> Prepared:
+    def _prepare(self, what: Publication, known: Record | None, recycle: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         if what.prepared is not None:
             return what.prepared
@@ -337,9 +330,6 @@ class Publisher:
         ):
             raise OperationFailed(f"{kind} {name} was published from {before}: {remedy}")
         readable = Path(what.reading.moved_to or what.source)
-        if kind == "games" and not has_any_name and store.is_misnamed(readable, name):
-            reason = "its suffix does not show its format, which some members refuse: upgrade them to 0.7.0"
-            raise Postponed(f"{what.source} was not published: {reason}", reason)
         prepared = self._read(what, known, recycle)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
@@ -350,10 +340,6 @@ class Publisher:
         if secret := secret_at(readable, prepared.size, self._engine.is_gossip_key):
             store.discard(prepared)
             raise IsSecret(what.source, secret)
-        if kind == "models" and not (prepared.size or may_be_empty):
-            store.discard(prepared)
-            reason = "it is empty, which some members refuse: upgrade them to 0.7.0"
-            raise Postponed(f"{what.source} was not published: {reason}", reason)
         for share in self._engine.config.share:
             if share.mirrors_models and share.kind == kind and what.source == share.folder / name:
                 prepared = with_named_path(prepared, share.folder, readable, known)

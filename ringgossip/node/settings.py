@@ -15,7 +15,6 @@ from ringgossip.protocol.bucket.key_holders import WRITES, ability
 from ringgossip.protocol.core import Signer
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,
-    DECLINES,
     DRAINED,
     JUDGING,
     LEAF,
@@ -70,7 +69,7 @@ def check_room_in_metadata(facts: MemberMetadata, config: PeerConfig, signer: Si
 
     It grows when this node drains, refuses each kind, or reaches a limit of `keep:`.
     """
-    words = {LEAVING, DRAINED, NEWCOMER, DECLINES, CROWDED}
+    words = {LEAVING, DRAINED, NEWCOMER, CROWDED}
     words |= {LIMITS + limit.kind for limit in config.keep}
     words |= {JUDGING + share.kind for share in config.share if share.dedupe}
     if config.bucket is not None:

@@ -164,8 +164,8 @@ class SendChunk:
     is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too. With
     `related_only`, the peer may not read everything: seek the base only in versions related to `root`.
 
-    With `accepts_planes`, byte planes that are already encoded may be sent instead. With `try_planes`, the
-    link is also slow enough to encode them.
+    Byte planes that are already encoded may be sent instead. With `try_planes`, the link is also slow enough
+    to encode them.
 
     With a `count` above 1 the body is an uncompressed span (`content/chunk_spans.py`) of `length` bytes.
     """
@@ -179,7 +179,6 @@ class SendChunk:
     base: bytes = b""
     least_gain: float = 0.0
     related_only: bool = False
-    accepts_planes: bool = False
     try_planes: bool = False
     keep_base: bool = False  # Backup holders will name this base after the store has dropped it.
     count: int = 1

@@ -30,7 +30,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Choose, Draft, Published, PublishRefused
 from ringgossip.protocol.membership.member_table import STATE_NAMES
-from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberMetadata, our_abilities, read_meta
+from ringgossip.protocol.membership.node_metadata import MemberMetadata, our_abilities, read_meta
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, view_problems
@@ -287,8 +287,7 @@ class World:
             provider=spec.provider,
             storage_group=spec.storage_group,
             zone=spec.zone,
-            # Compression is modelled only as a smaller size, so runs do not depend on zstd.
-            abilities=our_abilities(spec.joined, streams=spec.streams.per_peer) | {COMPRESSION},
+            abilities=our_abilities(spec.joined, streams=spec.streams.per_peer),
         )
 
     def crash(self, index: int, *, machine: bool = False) -> None:

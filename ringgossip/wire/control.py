@@ -76,7 +76,7 @@ class Lines:
         return len(self._buffer)
 
 
-_UNKNOWN_ARGUMENT = (" is not an argument of this call", " is no argument of this call")  # 0.1.0: the latter
+_UNKNOWN_ARGUMENT = " is not an argument of this call"
 
 
 def pack_error(error: RinggossipError) -> dict[str, str]:

@@ -349,7 +349,7 @@ MAX_ABSENT_KEYS = 10_000
 class AbsentHolder(Message):
     """Says that `peer` has been absent for `seconds`, and holds some version of these artifacts.
 
-    `keys` has the first bytes of each key hash. It is sent only to members with the ability `awaits`.
+    `keys` has the first bytes of each key hash.
     """
 
     peer: Peer
@@ -361,10 +361,9 @@ class AbsentHolder(Message):
 class HoldingsWanted(Message):
     """Requests the receiver's full list of holdings, because the sender's view of them differs.
 
-    With `paged`, the receiver may pause after a few parts. `more` then requests the next ones.
+    The receiver may pause after a few parts. `more` then requests the next ones.
     """
 
-    paged: bool = False
     more: bool = False
 
 
@@ -395,7 +394,6 @@ class HistoryWanted(Message):
 
     With a name and `sequence`, or a time `near` in Unix milliseconds, the receiver lists nothing. It
     announces those versions of its trash instead, and serves them for a while.
-    This needs the ability `history`.
     """
 
     request: Request
@@ -488,8 +486,7 @@ class PledgeWanted(Message):
     `records` is empty, or has the sender's own version for each entry. The receiver may then also pledge any
     version that continues it, such as one whose record the sender has yet to get.
 
-    With `within_keep`, the receiver refuses a version that exceeds its own `keep:`. It needs the ability
-    `declines`.
+    With `within_keep`, the receiver refuses a version that exceeds its own `keep:`.
     """
 
     entries: Entries
@@ -759,9 +756,8 @@ class GetChunks(Message):
 
     `priority` is an index into `config.settings.PRIORITIES`. With `compressed`, a body may be a zstd frame;
     it is one exactly if it is shorter than its chunk. The frame may be a delta against the requester's older
-    chunk at the same index: `bases` has the hash of each such chunk (zeros for none). If the requester has
-    the ability `planes`, a shorter body may also be in the encoding of `content/planes.py`. A longer body
-    holds several chunks (`content/chunk_spans.py`).
+    chunk at the same index: `bases` has the hash of each such chunk (zeros for none). A shorter body may also
+    be in the encoding of `content/planes.py`. A longer body holds several chunks (`content/chunk_spans.py`).
 
     `referred` counts how often this holder has referred the requester to other peers that then delivered too
     little of this content. `is_update` says that the requester lacks only a small change, which goes first.

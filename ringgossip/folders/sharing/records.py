@@ -245,10 +245,9 @@ class ShareRecords:
         """Return the patterns, such as `step-#/`, of the checkpoints that several machines save together.
 
         A symlink to such a folder is published as a link, because a copy would lack the other machines'
-        files. The result is empty unless every member can receive links.
+        files.
         """
-        patterns = {pattern_of(series[0].folder) for series in self._query.steps.jobs()}
-        return patterns if patterns and self._query.all_members_take_symlinks() else set()
+        return {pattern_of(series[0].folder) for series in self._query.steps.jobs()}
 
     def adopt_if_published(
         self, name: str, source: PublishedFile, modified_ns: int, serves: Callable[[Record], bool]

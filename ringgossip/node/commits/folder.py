@@ -295,23 +295,12 @@ class CommittedFolder:
         """
         await self._restored.wait()
         share = self.share
-        listed = list(self._query.listed(share.kind))
         # A folder that is already listed as a single artifact stays one.
-        listed_folders = {record.name for record in listed if record.is_folder}
-        listed_files = {record.name for record in listed if not record.is_folder}
-        all_take_links = self._query.all_members_take_symlinks()
+        listed_folders = {record.name for record in self._query.listed(share.kind) if record.is_folder}
 
         def is_sent_as_link(name: str) -> bool:
-            """Return whether a symlink to a folder is sent as a link, and not as a copy of that folder.
-
-            A new link among models is sent as a link if all members support that. A listed name keeps its
-            form: a reader with release 0.7.0 stalls if the link `last` becomes the folder `last/`.
-            """
-            return (
-                share.kind == "models"
-                and f"{name}/" not in listed_folders
-                and (all_take_links or name in listed_files)
-            )
+            """Return whether a symlink to a folder is sent as a link, and not as a copy of that folder."""
+            return share.kind == "models" and f"{name}/" not in listed_folders
 
         scan = partial(
             list_scope,

@@ -413,8 +413,6 @@ class Authorship:
 
     def _signed(self, key: ArtifactKey, draft: Draft, known: Record | None, stamp: int) -> Record:
         sequence = self._catalog.sequence_after(key)
-        # At the maximum sequence, release 0.1.0 orders records by hash alone.
-        is_at_maximum = known is not None and known.sequence == sequence
         sign = partial(
             make_record,
             kind=draft.kind,
@@ -431,7 +429,6 @@ class Authorship:
             cluster=self._cluster,
             sign=self._signer.sign,
             withdrawn=draft.withdrawn,
-            above=known if is_at_maximum else None,
         )
         record = sign(attrs=draft.attrs._replace(anchor=0))
         if draft.scanned and known is not None and self._may_be_routine(known, record):

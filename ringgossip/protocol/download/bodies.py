@@ -82,7 +82,7 @@ class Bodies:
         if source is None or pending is None or expected is None:
             self._count_waste(source, pending, DiscardBody(peer, request, index, length), now)
             return False, []
-        if length > expected or (length < expected and not pending.compressed):
+        if length > expected:
             # A wrong length counts the same as a wrong hash.
             self.chunk_bytes_wasted += length
             return False, self.chunk_bad(peer, request, pending.root, index, "wrong length", now)

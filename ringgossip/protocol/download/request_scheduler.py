@@ -567,10 +567,7 @@ class RequestScheduler:
         self._request = self._request % (2**32 - 1) + 1
         waiting = {index: pull.length(index) for index in indices}
         priority = self._demand.priority_of(pull.record)
-        critical, compressed = priority == "critical", self._rules.compresses(source.peer)
-        pending = ChunkRequest(
-            self._request, pull.root, waiting, now, critical=critical, compressed=compressed
-        )
+        pending = ChunkRequest(self._request, pull.root, waiting, now, critical=priority == "critical")
         if not source.outstanding and pull.root in self._working:
             self._working[pull.root] += 1
         source.asked(pending, now)
@@ -583,7 +580,7 @@ class RequestScheduler:
         pull.asked_last = now
         self.charge(source, pull.root, amount, now)
         word = PRIORITIES.index(priority)
-        deltas = compressed and self._rules.may_request_deltas(source.peer, pull.record)
+        deltas = self._rules.may_request_deltas(source.peer, pull.record)
         bases = pull.bases(indices) if deltas else b""
         referred = pull.referrals[source.peer].in_vain if source.peer in pull.referrals else 0
         wanted = GetChunks(
@@ -591,10 +588,10 @@ class RequestScheduler:
             pull.root,
             tuple(indices),
             word,
-            compressed,
-            bases,
-            referred,
-            pull.lane is SizeClass.UPDATE,
+            compressed=True,
+            bases=bases,
+            referred=referred,
+            is_update=pull.lane is SizeClass.UPDATE,
         )
         return [Send(source.peer, wanted, LINK)]
 
@@ -619,9 +616,7 @@ class RequestScheduler:
         for position in pages:
             pull.pages_asked[position] = source.peer
         levels, indices = zip(*pages, strict=True)
-        deltas = self._rules.compresses(source.peer) and self._rules.may_request_deltas(
-            source.peer, pull.record
-        )
+        deltas = self._rules.may_request_deltas(source.peer, pull.record)
         bases = pull.page_bases(pages) if deltas else b""
         return [Send(source.peer, GetPages(self._request, pull.root, levels, indices, bases), LINK)]
 

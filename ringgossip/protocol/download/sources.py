@@ -49,7 +49,6 @@ class ChunkRequest:
     asked_at: float
     pages: tuple[tuple[int, int], ...] = ()
     critical: bool = False  # requested with critical priority
-    compressed: bool = False  # Chunks may arrive compressed.
     # Chunks that were reassigned to other sources, but are still accepted if this peer sends them.
     late: dict[int, int] = field(default_factory=dict)
     begun: dict[int, float] = field(default_factory=dict)  # index -> arrival time of its first byte

@@ -27,6 +27,7 @@ from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.protocol.core import (
     NEVER,
     CertificateReceived,
+    Dial,
     Emit,
     LimitHit,
     MemberDown,
@@ -66,9 +67,10 @@ _WARNERS = 8
 _WARNING = 1.0
 _COMPLAINT_GAP = 10.0  # minimum seconds between two `PeerProtocolError` events
 
-# Seconds without a sign of a refused member until we suspect it. It is not probed, so a rented machine that
-# was given back would otherwise be named in `status` for ever.
+# Seconds without a sign of a refused member until we declare it dead. It is not probed, so a rented machine
+# that was given back would otherwise be named in `status` for ever.
 REFUSED_SILENCE = 3600.0
+REFUSED_DIAL_INTERVAL = REFUSED_SILENCE / 4
 
 LENIENT = 7 * 86_400  # tolerated clock skew in seconds; certificates are backdated by the same amount
 
@@ -195,9 +197,9 @@ class MemberStates:
             self._broadcaster.broadcast(new, accuser)
         # A muted member was already reported as down.
         out = self._consequences(old, new) if key not in self._member_table.muted else []
-        if new.state >= DEAD or not meta.is_too_old:
+        if new.state == LEFT or not meta.is_too_old:
             self.refused.pop(key, None)
-        else:
+        elif new.state == ALIVE:  # An accusation proves nothing, because a refused member cannot refute it.
             out += self.refused_is_running(new, now)
         if old is not None and old.meta is not meta and old.meta.facts != meta.facts:
             out.append(MetadataChanged(meta.peer))
@@ -288,7 +290,7 @@ class MemberStates:
         return out
 
     def _mute_or_unmute(self, meta: NodeMetadata, certificate: NodeCertificate) -> Out:
-        """Decide whether to listen to a member that is new, was upgraded, or went back to an old release."""
+        """Decide whether to listen to a member that is new, or has changed its release."""
         member_table, key = self._member_table, meta.key
         has_expired = self.wall is not None and expired(certificate, self.wall)
         if meta.is_too_old or has_expired or self.ended(certificate) is not None:
@@ -358,22 +360,24 @@ class MemberStates:
         self.refused[meta.key] = now
         if is_reported:
             return []
-        self._deadlines.set(("silence", meta.key), now + REFUSED_SILENCE)
+        self._deadlines.set(("refused", meta.key), now + REFUSED_DIAL_INTERVAL)
         return [Emit(PeerTooOld(meta.name, meta.facts.host, meta.facts.software))]
 
-    def silence_due(self, key: bytes, now: float) -> Out:
-        """Suspect a refused member that has long been silent. It refutes through a member that accepts it."""
-        if key not in self.refused:
-            return []
-        if now < (due := self.refused[key] + REFUSED_SILENCE):
-            self._deadlines.set(("silence", key), due)
-            return []
+    def check_refused(self, key: bytes, now: float) -> Out:
+        """Dial a refused member for a sign that it runs, or declare it dead after a long silence.
+
+        An old member forgets us a day after its probes have failed. Without these dials, each group would
+        then take the other for gone, and `retire --gone-for` would end the artifacts of running nodes.
+        """
         entry = self._member_table.by_key.get(key)
-        if entry is None or entry.state >= DEAD:
-            del self.refused[key]
+        if entry is None or key not in self.refused:
+            self.refused.pop(key, None)
             return []
-        self._deadlines.set(("silence", key), now + REFUSED_SILENCE)
-        return self.suspect(entry, now)
+        if now >= self.refused[key] + REFUSED_SILENCE:
+            del self.refused[key]
+            return self.hear(entry, (entry.meta.boot, entry.incarnation, DEAD), self._broadcaster.tag, now)
+        self._deadlines.set(("refused", key), now + REFUSED_DIAL_INTERVAL)
+        return [Dial(address, entry.meta.peer) for address in self._routes.addresses(entry)]
 
     # --- certificates ---------------------------------------------------------------------
 
@@ -424,6 +428,10 @@ class MemberStates:
             if since + self._settings.tombstone_life > now:
                 self._deadlines.set(("tombs", 0), since + self._settings.tombstone_life)
                 return
+            if key in self.refused:  # A member that cannot reach it has declared it dead, but we hear it.
+                del fallen[key]
+                fallen[key] = now
+                continue
             self._member_table.forget(key)
             self._broadcaster.forget(key)
             self._superseded.pop(key, None)

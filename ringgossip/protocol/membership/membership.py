@@ -642,8 +642,8 @@ class Membership:
         if isinstance(whom, bytes):
             if what == "suspicion":
                 return self._states.suspicion_due(whom, now)
-            if what == "silence":
-                return self._states.silence_due(whom, now)
+            if what == "refused":
+                return self._states.check_refused(whom, now)
             if what == "warning":
                 return self._push_pull.warn(self._table[whom])
             peer = self._routes.linked.get(whom)

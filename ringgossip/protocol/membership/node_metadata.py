@@ -26,7 +26,7 @@ from typing import Any
 import msgpack
 
 from ringgossip.config.settings import MAX_PATIENCE, Streams
-from ringgossip.content.chunks import can_compress, hash_tagged
+from ringgossip.content.chunks import hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
@@ -39,22 +39,14 @@ from ringgossip.protocol.membership.releases import is_too_old
 # --- abilities --------------------------------------------------------------------------------
 #
 # Abilities are words in a member's metadata for what depends on its setup or its state. Unknown ones are kept
-# and ignored, because newer peers may rely on them. What every accepted release can do (`releases.py`) needs
-# no check.
+# and ignored. No word stands for a release: all members speak one protocol (`releases.py`).
 #
 # joined           Is a token node.
-# kind:<name>      Knows a kind that not every release has. Only such members are sent its records and
+# kind:<name>      Knows a kind that not every member has. Only such members are sent its records and
 #                  compare its catalog with ours.
 # files            Knows the built-in kind `files`. A program's own kind of that name is `kind:files`.
-# compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
-# planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
-# empty            Accepts an empty file of the kind `models`.
-# formats          Tells JSON Lines from SQLite by a record's epoch, and not by its name.
-# awaits           Takes reports of absent holders (see `replicas/holdings/absent_holders.py`).
-# history          Answers queries about its trash (see `replicas/history/trash_queries.py`).
 # nearest          Has found several addresses by itself, so their order is no choice (`net/nearness.py`).
 # leaf             Uses relays, but does not act as one.
-# symlinks         Delivers an author's symlink to a folder as one (`content/named_paths.py`).
 # leaving          Has begun a drain, so no node may rely on its copies.
 # drained          That drain is no mere stop, so repair does not wait for its return.
 # newcomer         Has yet to learn what its cluster has, so its empty catalog proves nothing.
@@ -64,18 +56,10 @@ from ringgossip.protocol.membership.releases import is_too_old
 # judging:<kind>   Has old files of this kind to publish, unless they are copies (`folders/sharing/turns.py`).
 # ranks:<kind>     May hold outranked versions of this kind only as backup copies.
 # limits:<kind>    Has reached a limit of `keep:`, and holds older versions only as their keeper.
-# declines         Has reached such a limit, and refuses pledges beyond it that are requested `within_keep`.
 # crowded          Has `keep:`, and a disk so full that other holders should be the keepers.
 # https:<port>     Has an HTTPS port, which also accepts links.
 
 JOINED = "joined"
-COMPRESSION = "compression"
-PLANES = "planes"
-EMPTY = "empty"
-FORMATS = "formats"
-AWAITS = "awaits"
-HISTORY = "history"
-SYMLINKS = "symlinks"
 LEAF = "leaf"
 NEAREST = "nearest"
 LEAVING = "leaving"
@@ -85,17 +69,10 @@ RESTORED = "restored"
 JUDGING = "judging:"
 RANKS = "ranks:"
 LIMITS = "limits:"
-DECLINES = "declines"
 CROWDED = "crowded"
 _KIND = "kind:"
 _HTTPS = "https:"
 _STREAMS = "streams:"
-# We never read these words, but a peer of 0.6.0 uses a feature only with members that announce it.
-_READ_BY_0_6 = (
-    "backups", "batches", "bridges", "epochs", "extend", "folders", "jsonl", "knocks", "lifecycle", "ndjson",
-    "offloads", "problems", "referred", "reports", "runs", "sni", "tokens",
-)  # fmt: skip
-_ENROLLED = "keys"  # Likewise: 0.6.0 sends a new gossip key only to these members.
 
 
 def our_abilities(
@@ -104,26 +81,21 @@ def our_abilities(
     streams: int = Streams().per_peer,
     named: Iterable[str] = (),
 ) -> frozenset[str]:
-    """Return this release's abilities, including the currently registered kinds.
+    """Return the abilities that follow from this node's setup, including the currently registered kinds.
 
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer. `named` are its named kinds, which other members cannot tell from registered ones.
     """
-    words = (
-        *_READ_BY_0_6,
-        EMPTY,
-        FORMATS,
-        AWAITS,
-        HISTORY,
-        SYMLINKS,
-        JOINED if joined else _ENROLLED,
-        f"{_STREAMS}{streams}",
-    )
-    optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
-    optional += (FILES.name,) if has_files() else ()
-    optional += () if https is None else (f"{_HTTPS}{https}",)
-    kinds = (*(kind.name for kind in added_kinds()), *named)
-    return frozenset((*words, *optional, *(_KIND + kind for kind in kinds)))
+    words = {f"{_STREAMS}{streams}"}
+    words.update(_KIND + kind.name for kind in added_kinds())
+    words.update(_KIND + kind for kind in named)
+    if joined:
+        words.add(JOINED)
+    if has_files():
+        words.add(FILES.name)
+    if https is not None:
+        words.add(f"{_HTTPS}{https}")
+    return frozenset(words)
 
 
 def https_port(abilities: Iterable[str]) -> int | None:

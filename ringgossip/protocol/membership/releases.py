@@ -1,17 +1,19 @@
 """Which releases may share a cluster with this one, and what to say about a peer that may not.
 
-A member is too old if its signed metadata names a release before `OLDEST`. All other code may assume that a
-live member does everything that `OLDEST` does. For example, `offload` trusts each holder to keep a version
-whose name is used again, which a holder of 0.4.0 would delete.
+A peer talks only to peers of its own protocol, which began with `OLDEST`. A member is too old if its signed
+metadata names an earlier release. Raise `OLDEST` with every change that the last release would misread. No
+other code checks a member's release.
 
-Such a member is refused:
+Such a member is refused, so that during an upgrade the old and the new nodes act as in a partition:
 
-- It stays in the member table, muted, and we pass on updates about it. A member of `OLDEST` may still accept
-  it, and would otherwise find our lists different at every probe.
+- It stays in the member table, muted, and we pass on updates about it.
 - It is never live, so none of its copies counts, and nothing is sent to it or pulled from it.
 - Its links end at its hello, and its datagrams and relayed messages are dropped.
-- The records that it signed stay valid, and other members may still bring new ones.
+- The records that it signed stay valid, and a bucket may still bring new ones.
 - While it seems to run, it is not gone: its artifacts are neither reported as lost nor retired in bulk.
+
+The old member does not refuse us. Our hello makes it list us as alive, until its probes have failed. But it
+never gets a pledge or a hash from us, so even then it gives up no copy and ends no drain because of ours.
 
 Its first metadata from an accepted release ends the refusal.
 """
@@ -21,7 +23,7 @@ from typing import Final
 
 from ringgossip.problems import Problem, problem
 
-OLDEST: Final = (0, 6, 0)
+OLDEST: Final = (0, 13, 0)
 OLDEST_TEXT: Final = ".".join(map(str, OLDEST))
 
 _SOFTWARE: Final = re.compile(r"ringgossip ([0-9]+)\.([0-9]+)\.([0-9]+)")
@@ -39,5 +41,5 @@ def too_old(name: str, host: str, software: str) -> Problem:
     return problem(
         "peer_too_old",
         f"{node} is refused: it runs {software}, and this peer needs {OLDEST_TEXT} or later",
-        "stop it, upgrade ringgossip there, and start it as before (`ringgossip help upgrade-or-downgrade`)",
+        "stop it, upgrade ringgossip there, and start it as before (`ringgossip help upgrade`)",
     )

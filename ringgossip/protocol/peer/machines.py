@@ -323,7 +323,6 @@ class Machines:
             spent=restored.spent,
             rate=self.settings.rules.bandwidth.send_bytes_per_second,
             reader_of=self._reader_on_link,
-            accepts_planes=self.rules.accepts_planes,
             is_wanted_by=self.rules.is_wanted_by,
             is_lasting=self.rules.is_expected_to_stay,
             is_inside=self.rules.is_in_our_zone,

@@ -22,7 +22,7 @@ from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.lateness import MissingVersions
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import EMPTY, FORMATS, LEAF, SYMLINKS, max_streams
+from ringgossip.protocol.membership.node_metadata import LEAF, max_streams
 from ringgossip.protocol.membership.releases import too_old
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
@@ -333,21 +333,6 @@ class Queries(MemberQueries):
             if certificate.grant and certificate.grant.token == token:
                 return self.extended(certificate).not_after
         return 0
-
-    def all_members_take_empty_models(self) -> bool:
-        """Return whether no living member would refuse an empty file of that kind, as 0.6.0 does."""
-        return self._all_living_members_have(EMPTY)
-
-    def all_members_take_symlinks(self) -> bool:
-        """Return whether no living member would deliver a symlink as a text file, as 0.7.0 does."""
-        return self._all_living_members_have(SYMLINKS)
-
-    def all_members_take_any_games_name(self) -> bool:
-        """Return whether no living member would refuse games for their suffix, as 0.6.0 does."""
-        return self._all_living_members_have(FORMATS)
-
-    def _all_living_members_have(self, ability: str) -> bool:
-        return all(ability in member.facts.abilities for member in self.members() if member.is_live)
 
     # --- the catalog --------------------------------------------------------------------------------
 

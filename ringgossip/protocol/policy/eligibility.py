@@ -80,7 +80,7 @@ CODES = {
     "excluded": "it is excluded from this kind of data",
     "no_read_right": "its certificate does not allow it to read this",
     "quota": "the origin has used up its `quota:` there",
-    "unknown_kind": "it neither shares nor delivers this kind of data, or its release lacks it",
+    "unknown_kind": "it neither shares nor delivers this kind of data",
     "status": "it is not ready",
     "kind": "its `receive:` does not name this kind of data",
     "disk": "its disk is too full",

@@ -12,13 +12,10 @@ from ringgossip.identity.member import Member
 from ringgossip.identity.readers import Reader
 from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.membership.node_metadata import (
-    COMPRESSION,
     CROWDED,
-    DECLINES,
     JOINED,
     LEAVING,
     LIMITS,
-    PLANES,
     RANKS,
     MemberMetadata,
     kinds_of,
@@ -177,25 +174,6 @@ class Members:
     def rate_limit_of(self, peer: PeerId) -> float | None:
         """Return the bytes per second of `bandwidth_limit_of`; None if there is no limit."""
         return self.bandwidth_limit_of(peer).rate
-
-    def compresses(self, peer: PeerId) -> bool:
-        """Return whether both this node and the member support compressed chunks."""
-        member = self._member(peer)
-        if COMPRESSION not in self._facts().abilities:
-            return False
-        return member is not None and COMPRESSION in member.facts.abilities
-
-    def accepts_planes(self, peer: PeerId) -> bool:
-        """Return whether a member decodes chunks whose bytes were regrouped so that they compress better."""
-        member = self._member(peer)
-        return member is not None and PLANES in member.facts.abilities
-
-    def pledges_beyond_keep(self, peer: PeerId, kind: str) -> bool:
-        """Return whether a member has reached a limit, but ignores `within_keep`, as 0.10.0 does."""
-        member = self._member(peer)
-        if member is None:
-            return False
-        return LIMITS + kind in member.facts.abilities and DECLINES not in member.facts.abilities
 
     def is_expected_to_stay(self, peer: PeerId) -> bool:
         """Return whether a member is neither ephemeral nor leaving."""

@@ -24,7 +24,6 @@ from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.core import NEVER, Emit, Out
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,
-    DECLINES,
     DRAINED,
     JOINED,
     LEAVING,
@@ -59,7 +58,7 @@ from ringgossip.strategies import Plan
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
 _EARLY_RESUME = 90.0  # seconds; the disk is read every 30, and a large file takes a while to delete
 OVERDUE = "its lifetime has ended by this node's clock, which no other member confirms"
-_KEEP_WORDS = (LIMITS, DECLINES, CROWDED)  # the abilities that advertise the state of `keep:`
+_KEEP_WORDS = (LIMITS, CROWDED)  # the abilities that advertise the state of `keep:`
 
 
 class Rules:
@@ -130,9 +129,6 @@ class Rules:
         self.may_request_deltas = members.may_request_deltas
         self.bandwidth_limit_of = members.bandwidth_limit_of
         self.rate_limit_of = members.rate_limit_of
-        self.compresses = members.compresses
-        self.accepts_planes = members.accepts_planes
-        self.pledges_beyond_keep = members.pledges_beyond_keep
         self.is_expected_to_stay = members.is_expected_to_stay
         self.rescan = self.rescans.request
         self.rescan_artifact = self.rescans.add
@@ -201,8 +197,6 @@ class Rules:
         words = set(self.bucket_ability.split())
         words.update(RANKS + kind for kind in me.ranked_kinds)
         words.update(LIMITS + kind for kind in self.limited_kinds)
-        if self.limited_kinds:
-            words.add(DECLINES)
         if self.is_leaving:
             words.add(LEAVING)
         if self.is_drained:

@@ -171,7 +171,6 @@ class Serving:
         spent: BudgetUsed | None = None,
         rate: float | None = None,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
-        accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
         is_wanted_by: Callable[[PeerId, Record], bool] = lambda peer, record: True,
         is_lasting: Callable[[PeerId], bool] = lambda peer: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
@@ -182,7 +181,6 @@ class Serving:
         """`rate` limits all sending, in bytes per second.
 
         `reader_of(peer)` returns what a peer may read; None means everything.
-        `accepts_planes(peer)` returns whether a peer has that ability.
         `is_inside(peer)` and `is_outside(peer)` return whether a peer is in our zone, or in another.
         """
         self._settings = settings
@@ -192,7 +190,6 @@ class Serving:
         self._is_wanted_by = is_wanted_by
         self._is_lasting = is_lasting
         self._has_late_holders = has_late_holders
-        self._accepts_planes = accepts_planes
         self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or BudgetUsed())
@@ -460,7 +457,7 @@ class Serving:
             self._abroad[requester.peer] = requester
         rate = self._rate_to(requester)
         least = least_gain(rate, metered=self.account.left() is not None)
-        try_planes = wanted.compressed and is_slow(rate) and self._accepts_planes(requester.peer)
+        try_planes = wanted.compressed and is_slow(rate)
         compress, expected = self._compression.grant(
             (requester.peer, *slot),
             wanted.root,
@@ -481,9 +478,8 @@ class Serving:
         chunk = requester.peer, wanted.request, wanted.root, wanted.index, length
         if compress:
             related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
-            planes = self._accepts_planes(requester.peer), try_planes
             send = SendChunk(
-                *chunk, True, wanted.base, least, related_only, *planes, self._has_late_holders(record)
+                *chunk, True, wanted.base, least, related_only, try_planes, self._has_late_holders(record)
             )
         else:
             send = SendChunk(*chunk, count=len(span))

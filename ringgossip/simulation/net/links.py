@@ -53,7 +53,7 @@ class Dialect:
 CURRENT = Dialect("current")
 DIALECTS: dict[str, Dialect] = {
     "current": CURRENT,
-    "older": Dialect("older"),  # 0.6.0, the oldest release that may join, has the same messages.
+    "older": Dialect("older"),  # Every release that may join has the same messages.
     "newer": Dialect("newer", more_fields=True),
 }
 

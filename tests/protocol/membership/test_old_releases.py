@@ -9,14 +9,14 @@ import pytest
 
 from ringgossip import events
 from ringgossip.content.record import ArtifactKey
-from ringgossip.protocol.membership.member_states import REFUSED_SILENCE
+from ringgossip.protocol.membership.member_states import REFUSED_DIAL_INTERVAL, REFUSED_SILENCE
 from ringgossip.protocol.membership.releases import is_too_old
 from ringgossip.protocol.peer import on_links
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.cores import KB, core, drain, holders, linked, long_world_of, told, world_of
 
-OLD = "ringgossip 0.5.0"
+OLD = "ringgossip 0.12.0"
 
 
 @pytest.fixture
@@ -54,14 +54,15 @@ def refusals(world: World, index: int) -> list[str]:
     ("stated", "expected"),
     [
         ("ringgossip 0.1.0", True),
-        ("ringgossip 0.5.12", True),
-        ("ringgossip 0.6.0", False),
-        ("ringgossip 0.10.0", False),
+        ("ringgossip 0.9.0", True),
+        ("ringgossip 0.12.12", True),
+        ("ringgossip 0.13.0", False),
+        ("ringgossip 0.100.0", False),
         ("ringgossip 1.0.0rc1", False),
         ("", False),
     ],
 )
-def test_releases_before_0_6_are_too_old(stated: str, expected: bool) -> None:
+def test_releases_before_0_13_are_too_old(stated: str, expected: bool) -> None:
     assert is_too_old(stated) == expected
 
 
@@ -103,7 +104,7 @@ def test_refusal_causes_few_handshakes(
     assert 0 < len(links) / 2 < 200  # Both ends count each link.
 
 
-def test_copy_of_a_peer_that_went_back_does_not_count(software: dict[int, str]) -> None:
+def test_copy_of_a_refused_peer_does_not_count(software: dict[int, str]) -> None:
     world = world_of(PeerSpec("author"), PeerSpec("holder"))
     world.publish(0, "models", "best.pth", size=100 * KB)
     world.run(10.0)
@@ -129,7 +130,7 @@ def test_artifacts_of_a_refused_author_are_lost_only_once_it_is_gone(software: d
     assert not query.lost_count() and not told(world, 0, events.ArtifactLost)
 
     world.crash(1)
-    world.run(REFUSED_SILENCE + 100)
+    world.run(REFUSED_SILENCE + REFUSED_DIAL_INTERVAL + 100)
     assert not refusals(world, 0) and query.lost_count() == 1
 
 

@@ -22,7 +22,6 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.links.rate_limits import PeerQuota
-from ringgossip.protocol.membership.node_metadata import HISTORY
 from ringgossip.protocol.replicas.history.trash import MAX_FILES, Trash
 from ringgossip.wire.messages import MAX_HISTORY_ROWS, HistoryList, HistoryRow, HistoryWanted
 
@@ -90,7 +89,7 @@ class TrashQueries:
     def begin(self, query: HistoryWanted, now: float) -> tuple[Survey, Out]:
         """Put a query to ourselves and to the linked members. The caller must `end` the survey."""
         me = self._context.me
-        peers = self._peers_to_query()
+        peers = [peer for peer in self._context.dialing.peers() if self._context.membership.is_live(peer)]
         self._last_request = self._last_request % _MAX_REQUEST_ID + 1  # Ids wrap around to 1.
         survey = Survey(self._last_request, awaited=dict.fromkeys(peers))
         self._surveys[survey.request] = survey
@@ -100,15 +99,6 @@ class TrashQueries:
         for peer in peers:
             out.append(Send(peer, message, LINK))
         return survey, out
-
-    def _peers_to_query(self) -> list[PeerId]:
-        """Return the linked members that are alive and understand these queries."""
-        peers = []
-        for peer in self._context.dialing.peers():
-            member = self._context.membership.member(peer)
-            if member is not None and member.is_live and HISTORY in member.facts.abilities:
-                peers.append(member.peer)
-        return peers
 
     def is_answered(self, survey: Survey) -> bool:
         """Return whether every queried member has answered, died, or lost its link to us."""

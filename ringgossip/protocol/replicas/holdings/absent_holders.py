@@ -41,7 +41,7 @@ from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import AWAITS, DRAINED
+from ringgossip.protocol.membership.node_metadata import DRAINED
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.holdings.placement import Placement
@@ -278,8 +278,8 @@ class AbsentHolders:
         return self._report_absences(expected_back, [peer], now)
 
     def _report_absences(self, absent: Iterable[PeerId], linked: Iterable[PeerId], now: float) -> Out:
-        """Send an `AbsentHolder` about each absent member to the linked peers that can receive it."""
-        recipients = [peer for peer in linked if self._can_receive_reports(peer)]
+        """Send an `AbsentHolder` about each absent member to the linked peers that are alive."""
+        recipients = [peer for peer in linked if self._membership.is_live(peer)]
         if not recipients:
             return []
         out: Out = []
@@ -295,11 +295,6 @@ class AbsentHolders:
                 report = AbsentHolder(peer, int(now - absence.since), b"".join(keys))
                 out += [Send(recipient, report, LINK) for recipient in recipients]
         return out
-
-    def _can_receive_reports(self, peer: PeerId) -> bool:
-        """Return whether a peer is a living member whose release understands `AbsentHolder`."""
-        member = self._membership.member(peer)
-        return member is not None and member.is_live and AWAITS in member.facts.abilities
 
     def _keys_in_common(self, peer: PeerId) -> list[bytes]:
         """Return the short keys of the artifacts that both we and an absent member hold, largest first.

@@ -10,7 +10,7 @@ requests B's full list only if they differ. The digest goes with each batch of a
 alone when a link opens and after 30 seconds of silence, then with backoff.
 
 A list of 500,000 entries has 36 MB. Queued at once, it would hold up all other messages on a slow link. So
-its receiver requests it page by page. Peers before 0.10.0 send and get it whole.
+its receiver requests it page by page.
 
 An announcement comes from the holder itself, on an authenticated link, about a copy that is verified, fsynced
 and renamed into place. Receipts count only such copies (promise S6). An author enters the map merely by
@@ -355,23 +355,22 @@ class ReplicaMap:
                 # Check the limit here too: an author's records may have filled its book before we had a link.
                 out += self._report_if_overfull(sender)
             case HoldingsWanted(more=True):
-                out += self._send_list_page(sender, _PAGE, is_first=False)
+                out += self._send_list_page(sender, is_first=False)
             case HoldingsWanted():
-                out += self._on_list_requested(message, sender, now)
+                out += self._on_list_requested(sender, now)
             case HoldingsList():
                 return self._on_list_part(message, sender)
         return out, new_entries
 
-    def _on_list_requested(self, request: HoldingsWanted, sender: PeerId, now: float) -> Out:
-        """Send the first page of our full list, or all of it to a peer that does not request pages."""
+    def _on_list_requested(self, sender: PeerId, now: float) -> Out:
+        """Send the first page of our full list."""
         book = self._book(sender)
         if now < book.list_sent_at + LIST_REPLY_PAUSE:
             return []  # rate limit: a full list is expensive
         book.list_sent_at = now
         self._deferred.pop(sender, None)  # The list includes those changes.
         book.unsent_list = list(self._own)
-        count = _PAGE if request.paged else len(self._own)
-        return self.send_updates(now) + self._send_list_page(sender, count, is_first=True)
+        return self.send_updates(now) + self._send_list_page(sender, is_first=True)
 
     def _on_list_part(self, part: HoldingsList, sender: PeerId) -> tuple[Out, list[bytes]]:
         """Handle one part of a peer's full list; return the effects and its new entries."""
@@ -380,7 +379,7 @@ class ReplicaMap:
             return [], []
         out: Out = []
         if part.pauses:
-            out.append(Send(sender, HoldingsWanted(paged=True, more=True), LINK))
+            out.append(Send(sender, HoldingsWanted(more=True), LINK))
         out += self._report_if_overfull(sender)
         return out, new_entries
 
@@ -440,7 +439,7 @@ class ReplicaMap:
             return []
         book.awaits_list = True
         book.list_requested_at = now
-        return [Send(sender, HoldingsWanted(paged=True), LINK)]
+        return [Send(sender, HoldingsWanted(), LINK)]
 
     def apply_announcement(self, message: Holding, holder: PeerId) -> list[bytes]:
         """Apply a holder's announcement; return the entries that are new for that holder."""
@@ -456,13 +455,13 @@ class ReplicaMap:
             self._drop(book, entry)
         return new_entries
 
-    def _send_list_page(self, peer: PeerId, count: int, *, is_first: bool) -> Out:
-        """Send the next `count` entries of our list, without those that we have dropped since it began."""
+    def _send_list_page(self, peer: PeerId, *, is_first: bool) -> Out:
+        """Send the next page of our list, without those that we have dropped since it began."""
         unsent = self._book(peer).unsent_list
         if not unsent and not is_first:
             return []
-        page = [entry for entry in unsent[:count] if entry in self._own]
-        del unsent[:count]
+        page = [entry for entry in unsent[:_PAGE] if entry in self._own]
+        del unsent[:_PAGE]
         has_more_pages = bool(unsent)
         parts = parts_of(page)
         if not parts:

@@ -310,10 +310,7 @@ class Eviction:
             return []
         holders = self._placement.stand_ins(record, self._guard.needs_exact_version(record))
         before_us = self._ranked_before_us(record, holders)
-        # A peer of 0.10.0 would pledge whatever its limit, and so be left with every old version.
-        spared = {peer for peer in holders if self._rules.pledges_beyond_keep(peer, record.kind)}
-        spared.difference_update(before_us)
-        replicas = (peer for peer in holders if peer != record.signer and peer not in spared)
+        replicas = (peer for peer in holders if peer != record.signer)
         linked = {peer: holders[peer] for peer in replicas if self._dialing.linked(peer)}
         if self._obstacle_if_pledged(removal, linked, now):
             return []
@@ -391,7 +388,7 @@ class Eviction:
 
     def _begin_scan(self, now: float) -> Out:
         """Queue the copies that newly exceed the rules, or whose holders have changed, and a few others."""
-        # Jitter: a peer before 0.10.0 that always scanned at the same moment would always refuse us.
+        # Jitter: a holder that is evicting a version refuses to pledge it, so scans must not keep coinciding.
         self._scan_at = now + self._jittered(self._settings.evict_interval)
         self._keep.tick(now)
         self._growing.forget_idle(now)
