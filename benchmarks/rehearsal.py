@@ -8,12 +8,14 @@ games    Each player has three databases of 20 MB, and adds a game to one of the
          the first player has 2 GB. The first trainer reads them all twice a second, which gives the lags.
 models   That trainer has twelve of 100 MB, each with a checksum file and a symlink, and overwrites each once.
 arrays   It also exports three compressed npz of 500 MB, with a read transaction open on the large database.
-events   A rolling upgrade, a reboot of that trainer, a mistaken `rm`, and two preemptions with 30 s of
-         notice. Their replacements join with a token and the README's flags.
+bucket   Both trainers write to one folder, and prune it.
+events   An upgrade node by node, a reboot of that trainer, a mistaken `rm`, and two preemptions with 30 s of
+         notice. Their replacements join with a token and the README's flags. The upgrade pauses for six
+         minutes, in which each release has a trainer and two players, and the new one refuses the old.
 
-It fails unless both trainers get every game, every model loads everywhere, and the deleted one comes back. It
-lists each lag over 10 s, and after the upgrade began, each new copy of a database and each burst of games,
-which would show a database that is sent again. Needs root, MooseFS, torch and 75 GB of disk.
+It fails unless both trainers and the bucket get every game, every model loads everywhere, and the deleted one
+comes back. It lists each lag over 10 s, and after the upgrade began, each new copy of a database and each
+burst of games, which would show a database that is sent again. Needs root, MooseFS, torch and 90 GB of disk.
 
     python benchmarks/rehearsal.py --released OLD/bin/python
     python benchmarks/rehearsal.py --quick      a hundredth of the sizes, for two minutes: a self-check
@@ -36,6 +38,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import median
 from threading import Event, Lock
@@ -43,15 +46,19 @@ from threading import Event, Lock
 import _games
 import yaml
 from _arrays import save_compressed
-from _cluster import scratch
+from _cluster import scratch, wait_until
 from _hosts import Host
 from _report import table
+
+from ringgossip.bucket import restore
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # Last, so that an installed release comes first.
 from tests.helpers import moosefs
 
 ROLES = {"trainer-1": "gpu_training", "trainer-2": "gpu_training", "coordinator": "coordinator"}
 PLAYERS = ("large", "volume", "slow", "spot")
+UPGRADED_FIRST = ("spot", "trainer-2", "volume")
+UPGRADED_LAST = ("trainer-1", "slow", "coordinator", "large")
 BOARDS = ("hex8", "square8", "square19", "hexagonal")
 MODELS = [f"canonical_{board}_{players}p.pth" for board in BOARDS for players in (2, 3, 4)]
 _LONG_LAG = 10.0
@@ -86,6 +93,10 @@ class Database:
     unread: deque[tuple[int, float]] = field(default_factory=deque)  # each game's number, and its time
     lags: list[tuple[float, float]] = field(default_factory=list)  # each game's time, and its lag
 
+    @property
+    def artifact(self) -> str:
+        return f"games/{self.host.node}/{self.name}"
+
     def on(self, trainer: Host) -> Path:
         return trainer.games / "synced" / self.host.node / self.name
 
@@ -97,6 +108,7 @@ class Rehearsal:
         self._gone: list[Host] = []
         self._databases: list[Database] = []
         self._checksums: dict[str, str] = {}
+        self._bucket = top / "bucket"
         self._playing = Lock()  # held to add a game, and to take a player away
         self._is_over = Event()
         self._began = self._upgrade_began = self._upgraded = time.time()
@@ -150,6 +162,10 @@ class Rehearsal:
             settings = host.type("config", "import", hosts_file, "--node", name, "--folders", *paths)
             host.settings = yaml.safe_load(settings)
         self._hosts["volume"].settings["receive"] = ["models"]  # as the page `volumes` advises
+        self._bucket.mkdir()
+        bucket = {"url": self._bucket.as_uri(), "prune": True, "interval_seconds": self._seconds / 60}
+        for name in ("trainer-1", "trainer-2"):
+            self._hosts[name].settings["bucket"] = bucket
         for host in self._hosts.values():
             host.start()
 
@@ -200,16 +216,29 @@ class Rehearsal:
 
     # --- the events -------------------------------------------------------------------------------
 
-    def _upgrade(self, _: object) -> None:
+    def _begin_upgrade(self, names: tuple[str, ...]) -> None:
         self._upgrade_began = time.time()
         self._hosts["volume"].disk["size_bytes"] = "30 GB"
-        for host in reversed(self._hosts.values()):
-            self._say(f"  {host.name}")
+        self._upgrade(names)
+
+    def _finish_upgrade(self, names: tuple[str, ...]) -> None:
+        for name in UPGRADED_FIRST:
+            wait_until(partial(self._refuses, name), _CATCH_UP, f"{name} to refuse the old nodes", 0.5)
+        self._upgrade(names)
+        self._upgraded = time.time()
+
+    def _upgrade(self, names: tuple[str, ...]) -> None:
+        for name in names:
+            self._say(f"  {name}")
+            host = self._hosts[name]
             host.stop()
             host.python = sys.executable
             time.sleep(self._seconds / 360)
             host.start()
-        self._upgraded = time.time()
+
+    def _refuses(self, name: str) -> bool:
+        status = json.loads(self._hosts[name].type("status", "--json", check=False))
+        return any(problem["code"] == "peer_too_old" for problem in status["problems"])
 
     def _reboot(self, name: str) -> None:
         self._hosts[name].stop(notice=0)
@@ -238,7 +267,8 @@ class Rehearsal:
     def _script(self) -> list[tuple[float, Callable, object]]:
         """Return the steps, each with its minute of the hour."""
         steps = [
-            (12, self._upgrade, "all"),
+            (12, self._begin_upgrade, UPGRADED_FIRST),
+            (18, self._finish_upgrade, UPGRADED_LAST),
             (26, self._reboot, "trainer-1"),
             (34, self._preempt, "spot"),
             (40, self._delete, MODELS[0]),
@@ -285,6 +315,13 @@ class Rehearsal:
         for trainer, database in itertools.product((self._trainer, second), self._databases):
             if (found := games_in(database.on(trainer), "count(*)")) != database.games:
                 yield f"{database.on(trainer)} has {found} of {database.games} games"
+        deadline = time.time() + _CATCH_UP
+        for database in self._databases:
+            while (found := self._games_in_bucket(database)) != database.games and time.time() < deadline:
+                time.sleep(2)
+            if found != database.games:
+                yield f"the bucket has {found} of {database.games} games of {database.artifact}"
+        yield from (f"{name} still refuses a member" for name in self._hosts if self._refuses(name))
         for host, name in itertools.product(self._hosts.values(), MODELS):
             if host.name == "coordinator":
                 continue
@@ -299,6 +336,12 @@ class Rehearsal:
         names = [path.name for path in self._trainer.arrays.glob("*.npz")]
         _, different, missing = filecmp.cmpfiles(self._trainer.arrays, second.arrays, names, shallow=False)
         yield from (f"{second.name} lacks {name}" for name in different + missing)
+
+    def _games_in_bucket(self, database: Database) -> int:
+        (restored := self._top / "restored.db").unlink(missing_ok=True)
+        with contextlib.redirect_stdout(None), contextlib.suppress(OSError):  # It was pruned meanwhile.
+            restore.main([str(self._bucket), database.artifact, str(restored)])
+        return games_in(restored, "count(*)")
 
     def report(self) -> None:
         rows, late = [], []
@@ -359,7 +402,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float)
     parser.add_argument(
         "--released",
-        default=os.environ.get("RINGGOSSIP_RELEASED_0_11"),
+        default=os.environ.get("RINGGOSSIP_RELEASED_0_12"),
         help="a Python with the last release",
     )
     parser.add_argument("--logs", type=Path, help="keep the peers' logs in this new folder")

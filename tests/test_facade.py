@@ -363,24 +363,6 @@ def test_priority_sync_without_a_source_leaves_out_what_the_node_does_not_want(
     assert two.client.trigger_priority_sync(**selection).details["counts"] == {"moved": 1}
 
 
-@pytest.mark.slow
-def test_priority_sync_falls_back_to_the_verb_of_an_older_peer(
-    pair: Pair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    one, _ = pair
-    (tmp_path / "older.bin").write_bytes(b"weights")
-    one.client.publish("models", tmp_path / "older.bin", board_type="square19", num_players=4)
-    facade = SyncFacade(one.data)
-    converse = facade._local._converse
-
-    async def with_unknown_name(call: Any) -> Any:
-        return await converse(call._replace(name=call.name.replace("hurry", "unknown")))
-
-    monkeypatch.setattr(facade._local, "_converse", with_unknown_name)
-    response = asyncio.run(facade.trigger_priority_sync(config_key="square19_4p", data_type="models"))
-    assert response.details["counts"] == {"already_present": 1}
-
-
 CALLS_THAT_NEED_A_PEER: dict[str, Callable[[Path], Any]] = {
     "sync": lambda data: asyncio.run(SyncFacade(data).sync("models")),
     "priority": lambda data: asyncio.run(SyncFacade(data).trigger_priority_sync()),

@@ -4,7 +4,6 @@ import json
 import random
 import shutil
 import sqlite3
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,9 +14,9 @@ import pytest
 from ringgossip.bucket import restore
 from ringgossip.cli.demo.data import write_checkpoint
 from tests.helpers import buckets
-from tests.helpers.cluster import Cluster, Node, _environment
-from tests.helpers.games import add_games, create_games_db, large_games
-from tests.helpers.releases import NEWEST, cases, python_of
+from tests.helpers.cluster import Cluster, Node
+from tests.helpers.games import add_games, create_games_db
+from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -137,24 +136,7 @@ def test_rollback_to_a_version_that_only_the_bucket_has(cluster: Cluster, tmp_pa
     assert Path(node.client.wait_for("models", "best.pt").path).read_bytes() == versions[0]
 
 
-def test_games_of_an_older_peer_are_uploaded_for_it(cluster: Cluster, tmp_path: Path) -> None:
-    (disk := tmp_path / "disk").mkdir()
-    old = cluster.node("old").start(python=python_of(NEWEST))
-    writer = cluster.node("writer", bucket={"url": f"file://{disk}"}).start()
-    until(lambda: writer.sees(["old"]) and writer.client.status()["bucket"]["writers"], "both to be ready")
-    path = large_games(tmp_path / "old.db", 12)
-    command = [python_of(NEWEST), "-m", "ringgossip", "publish", "games", path, "--data", old.data]
-    subprocess.run([*command, "--copies", "1"], check=True, cwd=tmp_path, env=_environment(ours=False))
-    until(lambda: writer.client.status()["bucket"]["artifacts"], "the upload")
-    replica = Path(writer.client.wait_for("games", "old.db").path)
-    assert [file.read_bytes() for file in disk.rglob("old.db")] == [replica.read_bytes()]
-    assert not old.events("PeerProtocolError")
-
-
-@pytest.mark.parametrize("version", cases(["0.3.0", NEWEST]))
-def test_this_version_and_a_release_read_what_the_other_wrote(
-    cluster: Cluster, tmp_path: Path, version: str
-) -> None:
+def test_both_groups_of_an_upgrade_read_what_the_other_wrote(cluster: Cluster, tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
     bucket = {"url": f"file://{disk}", "interval_seconds": 0, "prune": True}
     hasty = (
@@ -163,7 +145,7 @@ def test_this_version_and_a_release_read_what_the_other_wrote(
         "from ringgossip.bucket import upload; upload._MAX_PATCHES = 2\n"
         "from ringgossip.cli import main; exit(main())"
     )
-    pythons, written = {"old": python_of(version), "new": sys.executable}, {}
+    pythons, written = {"old": python_of(NEWEST), "new": sys.executable}, {}
 
     def start(name: str, release: str) -> Node:
         return cluster.node(name, bucket=bucket, seeds=[]).start(

@@ -26,7 +26,6 @@ from ringgossip.identity.tokens import join, make_token, read_token
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
-from tests.helpers.releases import python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 Captured = pytest.CaptureFixture[str]
@@ -41,10 +40,10 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def running(*words: str, python: str = sys.executable) -> Iterator["subprocess.Popen[bytes]"]:
+def running(*words: str) -> Iterator["subprocess.Popen[bytes]"]:
     said = Path(f"{words[0]}.out")
     with said.open("w") as out:
-        process = subprocess.Popen([python, "-m", "ringgossip", *words], stdout=out, stderr=out)
+        process = subprocess.Popen([sys.executable, "-m", "ringgossip", *words], stdout=out, stderr=out)
     try:
         until(lambda: "ready: " in said.read_text() or process.poll() is not None)
         assert process.poll() is None, said.read_text()
@@ -97,15 +96,6 @@ def test_second_start_advises_stop_which_frees_the_data_folder(capsys: Captured)
         with Path("a/lock").open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     assert "Nothing stayed behind" in capsys.readouterr().out
-
-
-@pytest.mark.slow
-def test_stop_signals_a_peer_of_0_6(capsys: Captured, monkeypatch) -> None:
-    python = python_of("0.6.0")
-    monkeypatch.delenv("PYTHONPATH")
-    with running("start", python=python) as process:
-        assert answer("stop", capsys)["left_behind"] is None
-        assert process.wait(TIMEOUT) == 0
 
 
 def first_node() -> PeerConfig:

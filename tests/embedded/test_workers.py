@@ -7,14 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.embedded import attachment
 from ringgossip.errors import PeerGone, StoreError
-from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
 from tests.helpers.peers import PeerProcess
 from tests.helpers.waiting import until
@@ -107,16 +105,6 @@ def test_a_standalone_peer_is_used_and_left_running(node: Path) -> None:
             assert peer.status()["pid"] == alone.process.pid
     finally:
         alone.kill()
-
-
-@pytest.mark.trio
-async def test_peer_too_old_to_share_is_reported_as_in_use(
-    node: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Attachments, "calls", {})
-    async with open_peer(node, embedded=False):
-        with pytest.raises(StoreError, match=f"in use by process {os.getpid()}: stop"):
-            await trio.to_thread.run_sync(attachment.Attachment(node).open)
 
 
 @pytest.mark.trio

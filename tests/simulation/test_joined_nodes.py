@@ -1,4 +1,4 @@
-"""Token nodes in a cluster with older peers cause no protocol errors."""
+"""Token nodes cause no protocol errors."""
 
 from pathlib import Path
 from typing import Any
@@ -15,9 +15,7 @@ STORY = Path(__file__).parent.parent.parent / "simulations" / "joined_nodes.yaml
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *at_release(2)])
-def test_token_nodes_converge_without_protocol_errors_on_older_peers(
-    monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_token_nodes_converge_without_protocol_errors(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     blamed: list[str] = []
 
     def note(self: Any, sender: bytes, reason: str, now: float) -> list[Any]:

@@ -10,7 +10,6 @@ import pytest
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Keep
 from ringgossip.events import ArtifactCompleted
-from ringgossip.protocol.membership.node_metadata import DECLINES
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation import read_story
 from ringgossip.simulation.specs import PeerSpec
@@ -96,26 +95,6 @@ def test_models_are_left_to_a_holder_whose_own_limit_covers_them(limits, max_bey
     world.run(100.0)
     assert copies(world, range(16 - max(limits))) == {1}
     assert len(held(world.nodes[1])) <= 2 + max_beyond_limit
-
-
-@pytest.mark.parametrize("old_node", [1, 2])  # One of them scans first.
-def test_peer_of_the_last_release_is_not_left_with_all_old_models(old_node):
-    rules = replace(RULES, copies=1, keep=(Keep(kind="models", newest=2),))
-    holders = (PeerSpec(name, rules=rules) for name in ("h1", "h2"))
-    world = cluster(*holders, player=replace(RULES, copies=1))
-    # Like 0.10.0, this node ignores `within_keep`, and never sends it.
-    old = world.nodes[old_node].core.machines.eviction
-    answer = old._answer
-    old._answer = lambda request, *others: answer(replace(request, within_keep=False), *others)
-    old._pass_on = lambda *_: []
-    words = old._rules._state_words
-    old._rules._state_words = lambda me: words(me) - {DECLINES}
-    for step in range(30):
-        world.publish(0, "models", f"{step}.db", size=JOB)
-        world.run(1.0)
-    world.run(300.0)
-    assert copies(world, range(28)) == {1}
-    assert len(held(world.nodes[old_node])) <= 22
 
 
 @pytest.mark.parametrize("limit", [{}, {"newest": 100}])

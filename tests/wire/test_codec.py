@@ -155,7 +155,7 @@ def test_the_wire_form_does_not_change(message: type[Message]) -> None:
     assert decode(packed) == example_of(message)
     line = f'"{message.__name__}": "{packed.hex()}"'
     assert message.__name__ in golden, f"a new message: add this line to {GOLDEN.name}: {line}"
-    assert golden[message.__name__] == packed.hex(), f"older peers would not understand: {line}"
+    assert golden[message.__name__] == packed.hex(), f"this changes the protocol, see `releases.py`: {line}"
 
 
 @pytest.mark.parametrize("count", range(8))

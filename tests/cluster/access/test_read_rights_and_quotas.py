@@ -1,4 +1,4 @@
-"""Token nodes with read rights beside released peers, and quotas, with real processes."""
+"""Token nodes with read rights, and quotas, with real processes."""
 
 import os
 import signal
@@ -7,7 +7,6 @@ from pathlib import Path
 from ringgossip.identity.tokens import join, make_token
 from tests.helpers.cluster import Cluster, everywhere
 from tests.helpers.games import large_games
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 
@@ -16,13 +15,13 @@ def model(folder: Path, name: str, size: int = 100_000) -> Path:
     return folder / name
 
 
-def test_released_peers_accept_read_rights_and_are_held_to_them(cluster: Cluster, tmp_path: Path) -> None:
+def test_token_node_is_held_to_its_read_rights(cluster: Cluster, tmp_path: Path) -> None:
     owner, rented = cluster.node("owner"), cluster.node("rented")
     token = make_token(cluster.authority, seeds=(owner.address,), reads=("models",))
     rented.name = join(token, tmp_path / "joined").name
     rented.keys |= {"node": rented.name, "credentials": str(tmp_path / "joined")}
     owner.start(wait=False)
-    rented.start(python=python_of(NEWEST))
+    rented.start()
     cluster.meet(owner.ready(), rented)
     for node in (owner, rented):
         large_games(tmp_path / f"{node.name}.db", 1)

@@ -8,7 +8,6 @@ from ringgossip.identity.authority import enroll
 from ringgossip.identity.tokens import join, make_token
 from tests.helpers.cluster import Cluster
 from tests.helpers.forked import run_command
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import until
 
 
@@ -16,12 +15,9 @@ def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:
     return run_command(*words, given=given, check=False)
 
 
-def test_order_from_a_file_reaches_all_members_also_of_the_last_release(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_order_from_a_file_reaches_all_members(cluster: Cluster, tmp_path: Path) -> None:
     one, two = cluster.node("one").start(), cluster.node("two").start()
-    old = cluster.node("old").start(python=python_of(NEWEST))
-    cluster.meet(one, two, old)
+    cluster.meet(one, two)
     token = make_token(cluster.authority, seeds=(one.address,))
     signed = run(
         "extend", cluster.authority, "-", "--expires", "30d", "-o", tmp_path / "order", given=token.text()
@@ -30,8 +26,7 @@ def test_order_from_a_file_reaches_all_members_also_of_the_last_release(
     said = json.loads(run("extend", tmp_path / "order", "--data", one.data, "--json").stdout)
     assert (said["token"], said["handed"]) == (token.grant.token, True)
     assert said["too_old"] == []
-    for node in (two, old):
-        node.event("TokenExtended", token=token.grant.token)
+    two.event("TokenExtended", token=token.grant.token)
 
     for words, cause in (
         (("token-unknown1", "--expires", "30d"), "made no token named"),

@@ -1,4 +1,4 @@
-"""A whole self-play cluster with its features on, one peer of the last release, and faults in random order.
+"""A whole self-play cluster with its features on, and faults in random order.
 
 Players write games and load the best model; a trainer saves it and rotates checkpoints; a store collects the
 games and fills a bucket. Every fault happens once or twice, between two rounds of their work.
@@ -22,7 +22,6 @@ import pytest
 from ringgossip.identity.tokens import join, make_token
 from tests.helpers.cluster import Cluster, Node, each, probe_rounds
 from tests.helpers.games import add_games, create_games_db
-from tests.helpers.releases import NEWEST, VARIABLES
 from tests.helpers.waiting import TIMEOUT, until
 
 SEED = int(os.environ.get("RINGGOSSIP_SEED", 1))
@@ -59,13 +58,12 @@ class Rehearsal:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster, self.rng, self.step = cluster, random.Random(SEED), 0
         self.homes: dict[Node, Path] = {}
-        self.pythons: dict[Node, str | None] = {}
         self.played: dict[Node, set[str]] = {}  # the games in each player's present database
         self.loaded: dict[Node, int] = {}  # the last step that each player has loaded
         self.promised: set[str] = set()
         (cluster.folder / "bucket").mkdir()
         self.store = self.new_store()
-        self.archive = self.machine("archive", lambda _: {}, os.environ.get(VARIABLES[NEWEST]) or None)
+        self.archive = self.machine("archive", lambda _: {})
         seeds = (self.store.address, self.archive.address)
         self.token = make_token(cluster.authority, seeds=seeds, ephemeral=True, reads=("models",))
         self.trainer = self.new_trainer()
@@ -74,7 +72,7 @@ class Rehearsal:
 
     # --- machines ---------------------------------------------------------------------------------
 
-    def machine(self, role: str, keys: Callable[[Path], dict[str, Any]], python: str | None = None) -> Node:
+    def machine(self, role: str, keys: Callable[[Path], dict[str, Any]]) -> Node:
         name = f"{role}-{len(self.homes)}"
         home = self.cluster.folder / f"{name}-home"
         for folder in ("games", "models", "run"):
@@ -83,8 +81,8 @@ class Rehearsal:
         if role == "player":
             node.name = join(self.token, home / "joined").name
             node.keys |= {"node": node.name, "credentials": str(home / "joined")}
-        self.homes[node], self.pythons[node] = home, python
-        return node.start(python=python)
+        self.homes[node] = home
+        return node.start()
 
     def new_store(self) -> Node:
         def keys(home: Path) -> dict[str, Any]:
@@ -155,7 +153,7 @@ class Rehearsal:
     def crash(self, node: Node) -> None:
         node.kill()
         self.work()
-        node.start(python=self.pythons[node])
+        node.start()
 
     def freeze(self) -> None:
         node = self.rng.choice(self.running())
@@ -167,7 +165,7 @@ class Rehearsal:
     def restart(self) -> None:
         node = self.rng.choice(self.running())
         node.stop()
-        node.start(python=self.pythons[node])
+        node.start()
 
     def replace_player(self, drained: bool) -> None:
         player = self.players.pop(self.rng.randrange(len(self.players)))

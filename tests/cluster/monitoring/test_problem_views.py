@@ -112,20 +112,12 @@ def test_text_views_show_deliveries_lifetimes_and_sidecars(
     assert len(run.json("artifacts", node)["artifacts"]) == 2
 
 
-def test_beside_a_released_peer(cluster: Cluster, run: Commands, tmp_path: Path) -> None:
-    old = cluster.node("old", share=share_with_a_stray_file(tmp_path / "games")).start(
-        python=python_of(NEWEST)
-    )
-    new = cluster.node("new", disk={"floor_bytes": 2**60}).start()
-    cluster.meet(old, new)
-    assert until(lambda: reported(new, "old")) == [("not_published", "warning")]
-    verdict = until(lambda: new.client.status()["status"] == "degraded" and new.client.status()["verdict"])
-    until(
-        lambda: {"node": "new", "text": verdict} in old.client.cluster()["trouble"], "the older peer's page"
-    )
-
-    # This release's command line, and the older peer.
-    assert verdict in run.text("top", old)
-    assert "notes.txt" in run.text("status", old)
-    assert [one["severity"] for one in run.json("doctor", old, code=1)["problems"]] == ["warning"]
-    assert not any(node.events("PeerProtocolError") for node in (old, new))
+def test_commands_work_on_a_running_peer_of_the_last_release(
+    cluster: Cluster, run: Commands, tmp_path: Path
+) -> None:
+    old = cluster.node("old", share=share_with_a_stray_file(tmp_path / "games"))
+    old.start(python=python_of(NEWEST))
+    until(lambda: "notes.txt" in run.text("status", old))
+    assert "notes.txt" in run.text("top", old)
+    assert "not_published" in [found["code"] for found in run.json("doctor", old, code=1)["problems"]]
+    assert run.json("drain", old)["below"] == []

@@ -8,7 +8,6 @@ import pytest
 
 from ringgossip.cli import main
 from tests.helpers.facts import says
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 WANT = [{"kind": "games", "board_type": "go19"}, {"kind": "models", "metadata": {"run": "007"}}]
@@ -24,9 +23,7 @@ def held(node):
     return {each.name for each in node.catalog().values() if each.complete}
 
 
-@pytest.mark.parametrize("versions", [(), [NEWEST]], ids=["alone", "beside a release"])
-def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, versions):
-    pythons = [python_of(version) for version in versions]
+def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys):
     games = tmp_path / "games"
     games.mkdir()
     database(games / "go.db", ("go19", 2))
@@ -35,8 +32,7 @@ def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, version
     share = [{"kind": "games", "folder": str(games), "settle_seconds": 0.1}]
     author = cluster.node("author", share=share, copies=0).start()
     picky = cluster.node("picky", want=WANT, copies=0).start()
-    old = [cluster.node(f"old-{at}", role="training").start(python=each) for at, each in enumerate(pythons)]
-    cluster.meet(author, picky, *old)
+    cluster.meet(author, picky)
 
     def command(node, *words, code=0):
         assert main([*map(str, words), "--data", str(node.data), "--json"]) == code
@@ -72,14 +68,7 @@ def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, version
         "success"
     ]
     assert len(held(picky)) == 5
-
-    for node in old:
-        until(lambda node=node: len(held(node)) >= 5)
-        assert node.catalog()["models/author/a.bin"].metadata == stated
-        database(tmp_path / f"{node.name}_go19_2p.db", ("go19", 2))
-        node.client.publish("games", tmp_path / f"{node.name}_go19_2p.db")
-        until(lambda node=node: f"{node.name}_go19_2p.db" in held(picky))
-    assert not any(node.events("PeerProtocolError") for node in (author, picky, *old))
+    assert not any(node.events("PeerProtocolError") for node in (author, picky))
 
 
 @pytest.mark.parametrize("words", [["step"], ["=7"], ["a=1", "--meta", "a=2"]])

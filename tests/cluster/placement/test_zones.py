@@ -6,7 +6,6 @@ from pathlib import Path
 from urllib.request import urlopen
 
 from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT
 
 SIZE = 6 * 2**20
@@ -18,27 +17,6 @@ def zones_seen_by(node: Node) -> dict[str, str]:
 
 def notes_of(node: Node) -> list[str]:
     return [one["code"] for one in node.client.status()["problems"]]
-
-
-def test_released_peer_without_a_zone_relays_those_of_others(cluster: Cluster, tmp_path: Path) -> None:
-    old = cluster.node("old").start(python=python_of(NEWEST))
-    west = cluster.node("west", zone="us").start()
-    cluster.meet(old, west)
-    # The two never run at the same time, so only the old peer can pass the metadata on.
-    west.send(signal.SIGSTOP)
-    east = cluster.node("east", zone="eu").start()
-    each([old], lambda node: "east" in node.states(), "to know east")
-    east.send(signal.SIGSTOP)
-    west.send(signal.SIGCONT)
-    each([west], lambda node: zones_seen_by(node).get("east") == "eu", "to learn the zone of east")
-    east.kill()
-    cluster.meet(old, west)
-    for author in (west, old):
-        (tmp_path / f"{author.name}.pth").write_bytes(os.urandom(SIZE))
-        everywhere((old, west), author.client.publish("models", tmp_path / f"{author.name}.pth").artifact)
-    assert west.counter("chunk_bytes_sent") >= SIZE
-    assert west.client.status()["bytes_sent_to_other_zones"] == 0
-    assert old.counter("protocol_errors") == 0
 
 
 def test_reloaded_zone_ends_the_note_and_crossing_bytes_are_shown(cluster: Cluster, tmp_path: Path) -> None:

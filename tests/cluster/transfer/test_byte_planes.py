@@ -7,7 +7,6 @@ import pytest
 from ringgossip.content import chunks
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.floats import versions
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import until
 
 if not chunks.can_compress():
@@ -38,13 +37,3 @@ def test_dense_update_is_a_delta_also_from_a_receiver(cluster: Cluster, tmp_path
     late.start(seeds=[relay.address])
     until(lambda: replica.read_bytes() == new, "the second version")
     assert 0 < until(lambda: late.counter("chunk_bytes_received")) < 0.5 * SIZE
-
-
-def test_released_peer_exchanges_planes_in_both_directions(cluster: Cluster, tmp_path: Path) -> None:
-    python = python_of(NEWEST)
-    nodes = [cluster.node("new", **SLOW).start(), cluster.node("old", **SLOW).start(python=python)]
-    until(lambda: all(node.sees(["new", "old"]) for node in nodes), "both to meet")
-    for offset, (author, receiver) in enumerate((nodes, nodes[::-1])):
-        first, second = (content[offset * 4 :] for content in versions(SIZE))
-        share(author, receiver, path := tmp_path / f"{author.name}.bin", first)
-        assert share(author, receiver, path, second) < 0.5

@@ -12,7 +12,6 @@ import pytest
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.deliveries import arrives, publish, reload, save, sha256, srv, text
 from tests.helpers.games import add_games, create_games_db
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import until
 
 LOG_RUN = 'echo "$RINGGOSSIP_KIND $RINGGOSSIP_ORIGIN $RINGGOSSIP_SEQUENCE $RINGGOSSIP_PATH" >> "$0"'
@@ -192,16 +191,16 @@ def test_reload_adds_rules_and_a_hanging_command_blocks_nothing(nodes: list[Node
     assert names(folder) == ["hang-1", "hang-2"]
 
 
-def test_older_peer_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path) -> None:
-    python, cluster = python_of(NEWEST), Cluster(tmp_path)
+def test_holder_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
     try:
-        old = cluster.node("old").start(python=python)
+        holder = cluster.node("holder").start()
         source = save(tmp_path / "out/best.pth", "one", digest=True)
         os.utime(source, (1, 1))  # Only its newer sidecar marks it as finished.
         os.utime(source.parent, (1, 1))
         share = {"kind": "models", "folder": str(source.parent), "sidecars": ".sha256", "settle_seconds": 999}
         author = cluster.node("author", share=[share]).start()
-        until(lambda: sum(one.complete for one in old.client.artifacts()) == 2)
+        until(lambda: sum(one.complete for one in holder.client.artifacts()) == 2)
         author.stop()
         cluster.node("reader", deliver=[{"kind": "models", "folder": str(tmp_path / "in")}]).start()
         arrives(tmp_path / "in/best.pth.sha256", sha256("one"))

@@ -1,90 +1,54 @@
-"""Upgrades with real releases: node by node from the last one, and all at once from the older ones."""
+"""Upgrades from the last release, with its real peers. Until all are upgraded, there are two groups."""
 
+import itertools
 import os
 import sqlite3
-import subprocess
-from contextlib import closing
+import threading
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from ringgossip.bucket import restore
+from ringgossip.cli import main
 from ringgossip.client import Artifact
-from tests.helpers.cluster import Cluster, Node, each, everywhere, probe_rounds
+from ringgossip.errors import OperationFailed
+from ringgossip.identity.tokens import join, make_token
+from tests.helpers.cluster import Cluster, Node, each, everywhere
+from tests.helpers.deliveries import reload, save
 from tests.helpers.games import large_games
-from tests.helpers.releases import ADMITTED, NEWEST, cases, each_release, python_of
+from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
-# A peer program that registers an extra kind.
-WITH_REPLAYS = """
+# An old peer lists an upgraded member as alive until its probes have failed. With this program they never do.
+# It also applies `keep:` every second, and logs that.
+CREDULOUS = """
 import sys
 from ringgossip.cli import main
-from ringgossip.kinds import Kind, register_kind
+from ringgossip.protocol.membership.member_states import MemberStates
+from ringgossip.protocol.replicas.removal.eviction import Eviction
 
-register_kind(Kind("replays"))
-if __name__ == "__main__":
-    sys.exit(main())
+MemberStates.suspect = lambda *_: []
+Eviction._jittered = lambda *_: print('scan', file=sys.stderr, flush=True) or 1.0
+exit(main())
+"""
+# A peer that begins a new base after two patches, and often scans its bucket, so that it prunes soon.
+HASTY = """
+from ringgossip.bucket import upload
+from ringgossip.cli import main
+from ringgossip.protocol.bucket import discovery
+
+upload._MAX_PATCHES = 2
+discovery.SCAN_INTERVAL = 3.0
+exit(main())
 """
 
 
-def version_at(python: str) -> str:
-    """Return the version that this interpreter imports, isolated from the checkout."""
-    command = [python, "-I", "-c", "import ringgossip; print(ringgossip.__version__)"]
-    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-
-
-def bodies(database: Path) -> list[bytes]:
-    with closing(sqlite3.connect(f"file:{database}?immutable=1", uri=True)) as games:
-        return [body for (body,) in games.execute("SELECT body FROM games")]
-
-
-def uncopied_after_drain(node: Node) -> set[str]:
-    return {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
-
-
-@pytest.mark.parametrize("version", [ADMITTED[0], *cases(ADMITTED[1:])])  # The gate keeps both ends.
-def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
-    cluster: Cluster, tmp_path: Path, version: str
-) -> None:
-    released = python_of(version)
-    old, new, other = (cluster.node(name) for name in ("old", "new", "other"))
-    old.start(python=released)
-    program = tmp_path / "with_replays.py"
-    program.write_text(WITH_REPLAYS)
-    new.start(program=(str(program),))
-    other.start(python=released)
-    cluster.meet(old, new, other)
-    assert version_at(released) == version
-    # A fresh peer's first publish waits for one catalog comparison.
-    (tmp_path / "first.pth").write_bytes(os.urandom(1000))
-    assert new.client.publish("models", tmp_path / "first.pth", copies=2, timeout=TIMEOUT).copies == 2
-    for node in (old, new):
-        # Large enough for the second, faster connection.
-        (tmp_path / f"{node.name}.pth").write_bytes(os.urandom(30 * 2**20))
-        large_games(tmp_path / f"{node.name}.db", 20)
-        for kind, file in (("models", f"{node.name}.pth"), ("games", f"{node.name}.db")):
-            everywhere((old, new, other), node.client.publish(kind, tmp_path / file).artifact)
-    before = {text: artifact.sequence for text, artifact in old.catalog().items()}
-    old.stop()
-    old.start(program=(str(program),))
-    cluster.meet(old, new, other)
-    assert {text: artifact.sequence for text, artifact in old.catalog().items()} == before
-    assert all(artifact.complete for artifact in old.catalog().values())
-    (tmp_path / "old.pth").write_bytes(os.urandom(2**20))
-    published = old.client.publish("models", tmp_path / "old.pth").artifact
-    assert published.sequence == 2
-    everywhere((new, other), published)
-    # Only two peers know this kind; the old release is sent nothing about it.
-    assert new.client.publish("replays", tmp_path / "old.pth", copies=1, timeout=60).holders == ("old",)
-    assert new.client.status()["kinds"]["unknown_at"] == {"replays": ["other"]}
-    assert uncopied_after_drain(old) == set()
-    # Now only the old release stays, and it cannot take the new kind.
-    assert uncopied_after_drain(new) == {"replays/new/old.pth"}
-    assert not other.client.drain(TIMEOUT).complete  # The two others are leaving.
-    assert other.counter("protocol_errors") == 0
-
-
-def publish_model(node: Node) -> Artifact:
-    (path := node.folder / f"{node.name}.pth").write_bytes(os.urandom(100_000))
+def publish_model(node: Node, name: str) -> Artifact:
+    (path := node.folder / name).write_bytes(os.urandom(100_000))
     return node.client.publish("models", path, timeout=TIMEOUT).artifact
 
 
@@ -92,130 +56,169 @@ def refusals(node: Node) -> list[str]:
     return [found["text"] for found in node.client.status()["problems"] if found["code"] == "peer_too_old"]
 
 
-@pytest.mark.parametrize("version", cases(["0.5.0"]))
-def test_0_5_peer_beside_a_0_6_member_is_refused_and_joins_once_upgraded(
-    cluster: Cluster, version: str
-) -> None:
-    between = cluster.node("between").start(python=python_of("0.6.0"))
-    old = cluster.node("old").start(python=python_of(version))
-    cluster.meet(between, old)
-    new = cluster.node("new").start()
-    cluster.meet(between, new)
-    [line] = new.logs("is refused")
-    assert all(words in line for words in ("old", "0.5.0", "upgrade"))
-    assert [text in line for text in refusals(new)] == [True]
-
-    # Files still travel through the member that accepts both, but the old peer's copy is not counted.
-    ours, theirs = publish_model(new), publish_model(old)
-    for artifact in (ours, theirs):
-        everywhere((old, between, new), artifact)
-    probe_rounds([new], 15)
-    assert set(new.catalog()[ours.text].holders) == {"new", "between"}
-    assert new.logs("is refused") == [line] and not new.events("PeerJoined", name="old")
-    assert not between.events("PeerLost")
-
-    old.stop()
-    old.start()
-    cluster.meet(old, between, new)
-    until(lambda: "old" in new.catalog()[ours.text].holders, "the upgraded peer's copy to count")
-    assert not refusals(new) and old.counter("chunk_bytes_received") == 0
-    assert [node.counter("protocol_errors") for node in (old, between, new)] == [0, 0, 0]
-
-
-@pytest.mark.parametrize("version", cases(["0.5.0"]))
-def test_0_5_seed_is_refused_and_its_data_stays_until_it_is_upgraded(cluster: Cluster, version: str) -> None:
-    old, new = cluster.node("old"), cluster.node("new")
-    cluster.meet(*(node.start(python=python_of(version)) for node in (old, new)))
-    everywhere((old, new), publish_model(old))
-    large_games(old.folder / "games.db", 3)
-    everywhere((old, new), old.client.publish("games", old.folder / "games.db").artifact)
+def test_last_release_is_refused_and_relies_on_no_upgraded_peer(cluster: Cluster) -> None:
+    released = python_of(NEWEST)
+    old = cluster.node("old", copies=1).start(python=released, program=("-c", CREDULOUS))
+    new = cluster.node("new", copies=1).start(python=released)
+    gone = cluster.node("gone", copies=1).start(python=released)
+    cluster.meet(old, new, gone)
+    steps = [publish_model(gone, f"step-{step}") for step in (1, 2)]
+    own = publish_model(old, "own")
+    for artifact in (*steps, own):
+        everywhere((old, new), artifact)
+    gone.stop()
     new.stop()
-    later = publish_model(old)
+    later = publish_model(old, "later")
     new.start()
-    until(lambda: refusals(new), "the refusal")
-    probe_rounds([old], 5)
-    assert [found["code"] for found in new.client.status()["problems"]] == ["peer_too_old"]
-    assert not new.holds(later) and not new.client.gone_nodes()
-    assert len(new.logs("old")) == 1 and not [line for line in new.lines if "alone" in line]
 
-    old.stop()
-    old.start()
+    [line] = new.logs("is refused")
+    assert all(words in line for words in ("old", NEWEST, "ringgossip help upgrade"))
+    assert [text in line for text in refusals(new)] == [True]
+    assert "old" not in [node.name for node in new.client.gone_nodes()]
+    until(lambda: old.sees(["new"]), "the old peer to take the upgraded one for alive")
+    assert "new" in old.catalog()[own.text].holders
+
+    with pytest.raises(OperationFailed):
+        old.client.offload("models", old.folder / "own", copies=1, timeout=3)
+    assert (old.folder / "own").exists()
+    reload(old, keep=[{"kind": "models", "newest": 1}])
+    scans = len(old.logs("scan"))
+    until(lambda: len(old.logs("scan")) > scans + 4, "`keep:` to be applied")
+    uncopied = {short["artifact"] for short in old.client.drain(3).below if not short["copies"]}
+    assert uncopied == {artifact.text for artifact in (*steps, own, later)}
+    assert old.sees(["new"]) and all(map(old.holds, steps))
+    assert not new.holds(later) and new.logs("is refused") == [line]
+    assert new.counter("protocol_errors") == old.counter("protocol_errors") == 0
+
+    assert main(["stop", "--data", str(old.data)]) == 1  # It names what stayed behind.
+    assert old.end() == 0
+    old.start(program=("-c", CREDULOUS))
     everywhere((new,), later)
-    assert not refusals(new)
+    assert not refusals(new) and old.counter("chunk_bytes_received") == 0
+    until(lambda: not old.holds(steps[0]), "the eviction, now that the other copy counts")
 
 
-@each_release
-def test_cluster_upgrades_by_stopping_and_starting_all_its_peers(
-    cluster: Cluster, tmp_path: Path, version: str
-) -> None:
-    nodes = [cluster.node(name).start(python=python_of(version)) for name in ("one", "two")]
-    cluster.meet(*nodes)
-    for node in nodes:
-        everywhere(nodes, publish_model(node))
-    games = bodies(large_games(tmp_path / "games.db", 5))
-    everywhere(nodes, nodes[0].client.publish("games", tmp_path / "games.db").artifact)
-    for node in nodes:
-        node.stop()
-    cluster.meet(*(node.start() for node in nodes))
-
-    each(nodes, lambda node: [len(one.holders) for one in node.catalog().values()] == [2] * 3, "to count")
-    assert [node.counter("chunk_bytes_received") for node in nodes] == [0, 0]
-    assert bodies(Path(nodes[1].client.wait_for("games", "games.db").path)) == games
-    for node in nodes:
-        everywhere(nodes, publish_model(node))
-        assert not node.events("PeerTooOld")
+def game_ids(database: Path) -> set[int]:
+    with closing(sqlite3.connect(f"{database.as_uri()}?mode=ro", uri=True, timeout=TIMEOUT)) as games:
+        return {id_ for (id_,) in games.execute("SELECT game_id FROM games")}
 
 
-def test_full_record_warns_of_what_it_drops_and_the_last_release_accepts_it(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    author = cluster.node("a" * 60).start()
-    old = cluster.node("old").start(python=python_of(NEWEST))
-    cluster.meet(author, old)
-    path, name = tmp_path / "games.db", "/".join(["n" * 125] * 2) + ".db"
-    large_games(path, 1)
+@contextmanager
+def writing(databases: Iterable[Path], checkpoints: Path) -> Iterator[None]:
+    """Keep adding games, and saving checkpoints whose content is their name."""
+    is_over = threading.Event()
 
-    def publish(padding: int) -> tuple[str, ...]:
-        with closing(sqlite3.connect(path)) as database, database:
-            database.execute("UPDATE games SET body = randomblob(100)")
-        receipt = author.client.publish("games", path, name=name, metadata={"note": "x" * padding})
-        everywhere((old,), receipt.artifact)
-        return receipt.warnings
+    def write() -> None:
+        for turn in itertools.count():
+            for path in databases:
+                with closing(sqlite3.connect(path, timeout=TIMEOUT)) as games, games:
+                    games.execute("INSERT INTO games VALUES(NULL, 'completed', randomblob(1000))")
+            if turn % 4 == 0:
+                save(checkpoints / f"step-{turn:06}.bin", f"step-{turn:06}.bin")
+            if is_over.wait(0.5):
+                return
 
-    def codes() -> list[str]:
-        return [found["code"] for found in author.client.status()["problems"]]
-
-    assert publish(453)
-    [warning] = publish(453)  # The second version has more to say, and so drops more.
-    assert publish(453) == (warning,) and len(author.logs(warning)) == 1
-    assert "protection_dropped" in codes()
-    assert not publish(0) and "protection_dropped" not in codes()
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            yield
+        finally:
+            is_over.set()
+        writer.result()
 
 
-WITH_ROLLOUTS = """
-import dataclasses, sys
-from ringgossip.cli import main
-from ringgossip.kinds import FILES, register_kind
+class Bucket:
+    """A folder bucket, as seen from outside."""
 
-register_kind(dataclasses.replace(FILES, name="rollouts"))
-sys.exit(main())
-"""
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self.folder = folder
+        self._restores = itertools.count()
+
+    def files(self, below: str) -> set[Path]:
+        """Return the files that are stored whole: checkpoints, and the bases of databases."""
+        walk = os.walk(self.folder / "files" / below)  # It skips folders that are pruned meanwhile.
+        return {Path(top, name) for top, _, names in walk for name in names if name.endswith((".bin", ".db"))}
+
+    def wait_for_pruning(self, below: str) -> None:
+        seen: set[Path] = set()
+
+        def is_one_gone() -> bool:
+            present = self.files(below)
+            seen.update(present)
+            return present != seen
+
+        until(is_one_gone, f"{below} to be pruned")
+
+    def games(self, player: Node) -> set[int]:
+        """Return the games that a restore gets; none if pruning has overtaken it."""
+        target = self.folder.with_name(f"restored-{next(self._restores)}.db")
+        with suppress(OSError):
+            restore.main([str(self.folder), f"games/{player.name}/games.db", str(target)])
+        return game_ids(target) if target.exists() else set()
 
 
-def test_named_kind_spares_an_older_member_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
-    released = python_of("0.11.0")
-    (out := tmp_path / "out").mkdir()
-    inbox = tmp_path / "in"
-    old = cluster.node("old").start(python=released)
-    worker = cluster.node("worker", share=[{"kind": "rollouts", "folder": str(out)}]).start()
-    trainer = cluster.node("trainer", deliver=[{"kind": "rollouts", "folder": str(inbox)}]).start()
-    cluster.meet(old, worker, trainer)
-    (out / "first").write_text("rows")
-    until((inbox / "first").exists, "the first file")
-    assert old.client.artifacts() == [] and old.client.status()["status"] == "healthy"
+@pytest.mark.parametrize(
+    "order",
+    [("player", "store", "trainer", "rented"), ("trainer", "rented", "store", "player")],
+    ids="-".join,
+)
+def test_upgrade_node_by_node_loses_nothing(cluster: Cluster, tmp_path: Path, order: tuple[str, ...]) -> None:
+    released, bucket = python_of(NEWEST), Bucket(tmp_path / "bucket")
+    keys = {"url": f"file://{bucket.folder}", "interval_seconds": 0, "prune": True}
+    (checkpoints := tmp_path / "checkpoints").mkdir()
+    trainer = cluster.node(
+        "trainer",
+        bucket=keys,
+        share=[{"kind": "models", "folder": str(checkpoints), "settle_seconds": 0.1}],
+        retention=[{"kind": "models", "match": "step-*", "newest": 2}],
+    )
+    nodes = {"trainer": trainer, "store": cluster.node("store", bucket=keys)}
+    databases = {}
+    for role in ("player", "rented"):
+        (games := tmp_path / f"{role}-games").mkdir()
+        share = {"kind": "games", "folder": str(games), "settle_seconds": 0.1}
+        nodes[role] = cluster.node(role, share=[share], keep=[{"kind": "models", "newest": 1}])
+        databases[nodes[role]] = large_games(games / "games.db", 3)
+    rented = nodes["rented"]
+    rented.name = join(make_token(cluster.authority, seeds=(trainer.address,)), tmp_path / "joined").name
+    rented.keys |= {"node": rented.name, "credentials": str(tmp_path / "joined")}
+    cluster.meet(*(node.start(python=released, program=("-c", HASTY)) for node in nodes.values()))
+    (offloaded := tmp_path / "offloaded.bin").write_text("offloaded.bin")
+    nodes["player"].client.offload("models", offloaded, copies=2, timeout=TIMEOUT)
 
-    trainer.stop()
-    trainer.start(python=released, program=["-I", "-c", WITH_ROLLOUTS])
-    (out / "second").write_text("rows")
-    until((inbox / "second").exists, "the second file")
-    assert (inbox / "first").read_text() == "rows"
+    old, new = list(nodes.values()), []
+    with writing(list(databases.values()), checkpoints):
+        for role in order:
+            node = nodes[role]
+            node.stop()
+            old.remove(node)
+            new.append(node.start(program=("-c", HASTY)))
+            if role == "store":  # Only one of the two groups hears of the new key.
+                assert main(["rotate-keys", str(cluster.authority), "--data", str(node.data)]) == 0
+            for group in (old, new):
+                cluster.meet(*group)
+                has_keys = any("bucket" in member.keys for member in group)
+                for player in filter(databases.__contains__, group if has_keys else ()):
+                    played = game_ids(databases[player])
+                    bucket.wait_for_pruning(f"games/{player.name}")
+                    until(lambda: played <= bucket.games(player), "its games to be restored")  # noqa: B023
+            bucket.wait_for_pruning("models/trainer")
+            assert len(bucket.files("models/trainer")) >= 2
+            if old:
+                until(lambda: refusals(node), "the refusal")  # noqa: B023
+                each(old, lambda member: not member.sees([node.name]), "to miss it")  # noqa: B023
+
+    newest = {path.name for path in sorted(checkpoints.glob("step-*.bin"))[-2:]}
+    for player, database in databases.items():
+        played = game_ids(database)
+        for node in nodes.values():
+            wait = partial(node.client.wait_for, "games", "games.db", origin=player.name, timeout=TIMEOUT)
+            until(lambda: game_ids(Path(wait().path)) == played, f"{node.name} to catch up")  # noqa: B023
+        until(lambda: bucket.games(player) == played, "the bucket to catch up")  # noqa: B023
+    for node in (trainer, nodes["store"]):
+        for name in (*newest, "offloaded.bin"):
+            assert Path(node.client.wait_for("models", name, timeout=TIMEOUT).path).read_text() == name
+    until(lambda: {path.read_text() for path in bucket.files("models")} >= {*newest, "offloaded.bin"})
+    each(nodes.values(), lambda node: not refusals(node), "to refuse no member")
+    assert not any(node.counter("protocol_errors") for node in nodes.values())

@@ -9,7 +9,6 @@ from ringgossip.cli import main
 from ringgossip.errors import OperationFailed, UsageError
 from tests.helpers.forked import run_command
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 
@@ -81,15 +80,3 @@ def test_impossible_terms_are_refused(pair, tmp_path, terms):
     (tmp_path / "m.pth").write_bytes(b"weights")
     with pytest.raises(UsageError, match="must be from 1"):
         pair[0].client.publish("models", tmp_path / "m.pth", **terms)
-
-
-def test_released_peer_removes_what_we_expire(cluster, tmp_path):
-    author = cluster.node("author", retention=[{"kind": "models", "newest": 1}]).start()
-    old, new = cluster.node("old").start(python=python_of(NEWEST)), cluster.node("new").start()
-    cluster.meet(author, old, new)
-    for step in (1, 2, 3):
-        (tmp_path / f"step-{step}").write_bytes(os.urandom(100_000))
-        assert author.client.publish("models", tmp_path / f"step-{step}", copies=2, timeout=TIMEOUT).fulfilled
-        until(lambda step=step: replicas(new, "step-*") == [f"step-{step}"])
-    until(lambda: replicas(old, "step-*") == ["step-3"])
-    assert not any(node.events("PeerProtocolError") for node in (author, old, new))

@@ -8,7 +8,6 @@ import yaml
 
 from tests.helpers.cluster import Cluster, Node, each
 from tests.helpers.manual import TEXTS
-from tests.helpers.releases import NEWEST, VARIABLES
 from tests.helpers.waiting import until
 
 [RULES] = re.findall(
@@ -40,18 +39,16 @@ def test_successor_continues_and_expires_its_predecessors_checkpoints(
         each(holders, lambda node: f"checkpoint-{step}/" in listed(node), f"to hold checkpoint {step}")
 
     store = cluster.node("store").start()
-    python = os.environ.get(VARIABLES[NEWEST])
-    keepers = [cluster.node("keeper").start(python=python)] if python else []
     first, run = trainer("first")
     for step in (1, 2):
-        save(run, step, store, *keepers)
+        save(run, step, store)
     first.kill()
     second, run = trainer("second")
     until((run / "checkpoint-2/weights.bin").exists, "the checkpoint to continue from")
     for step in (3, 4):
-        save(run, step, store, *keepers)
+        save(run, step, store)
     each(
-        (store, second, *keepers),
+        (store, second),
         lambda node: listed(node) == {"checkpoint-3/", "checkpoint-4/"},
         "to list the last two",
     )

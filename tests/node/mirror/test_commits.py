@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from ringgossip.errors import ArtifactRefused, StoreError, TimedOut, UsageError
-from ringgossip.protocol.peer.queries import Queries
 from ringgossip.storage.delivery import delivery
 from tests.helpers.mirrors.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write
 from tests.helpers.virtual.programs import archive
@@ -230,21 +229,6 @@ async def test_symlink_stays_one_and_a_path_may_change_its_type(start, a, b):
     delete(a, "latest", "best", "s1")
     await commit(a, "latest/w", "best/w", "s1", rest=10)
     assert shown(b) == shown(a)
-
-
-@pytest.mark.parametrize("is_link_at_first", [False, True])
-def test_symlink_keeps_its_form_when_an_older_member_comes_or_goes(tmp_path, is_link_at_first):
-    @pair
-    async def story(start, a, b):
-        for step, all_take_links in ("s1", is_link_at_first), ("s2", not is_link_at_first):
-            delete(a, *a.work.glob("models/*"))
-            (a.work / "models/last").symlink_to(step)
-            with patch.object(Queries, "all_members_take_symlinks", return_value=all_take_links):
-                await commit(a, f"{step}/w", rest=20)
-            assert shown(b)["last/w"] == shown(b)[f"{step}/w"] == shown(a)[f"{step}/w"]
-            assert (b.work / "models/last").is_symlink() == is_link_at_first
-
-    story(tmp_path)
 
 
 @on(a={"share": [SHARE | {"folders": ["best"]}]}, b=PLAYER)

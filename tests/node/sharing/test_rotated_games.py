@@ -4,13 +4,11 @@ import gzip
 import shutil
 from pathlib import Path
 from random import Random
-from unittest import mock
 
 import pytest
 import trio
 
 from ringgossip.content.record import ArtifactKey
-from ringgossip.protocol.peer import queries
 from tests.helpers.virtual.files import content, files_in, labels
 from tests.helpers.virtual.game_pairs import PAIR, warnings
 from tests.helpers.virtual.machine import Machine
@@ -191,17 +189,6 @@ async def test_name_may_change_between_lines_and_a_database(start: Start, a: Mac
         formats += [record.is_jsonl for record in b.peer.monitor._engine.core.query.listed("games")]
     assert formats == [False, True, False]
     assert b.peer.status()["kept"]["count"] == 2
-
-
-@on(**PAIR)
-async def test_rotated_file_waits_for_members_that_go_by_its_suffix(start: Start, a, b) -> None:
-    with mock.patch.object(queries, "FORMATS", "unknown to all"):
-        await play(a, "s.jsonl")
-        (a.work / "games/t.jsonl.1").write_text('{"id": "<a:t:9>"}\n')
-        await trio.sleep(3)
-        assert delivered(b) == sorted(a.programs.labels) and "upgrade them" in warnings(a)
-    await trio.sleep(10)
-    assert "<a:t:9>" in delivered(b)
 
 
 @pytest.mark.parametrize("how", ["truncating", "renaming"])

@@ -147,10 +147,9 @@ def test_publishing_continues_at_max_sequence_until_stamps_run_out() -> None:
     ours, _ = desk.persist(desk.author.publish(desk.draft(1), 0.0))
     assert (ours.sequence, ours.stamp) == (MAX_SEQUENCE, 2) and desk.catalog.get(ours.key) == ours
     for number in range(20):
-        before = ours
         ours, _ = desk.persist(desk.author.publish(desk.draft(1, str(number)), 0.0))
         assert unpack_record(ours.packed) == ours and not ours.withdrawn
-        assert ours.hash < before.hash, "version 0.1.0 keeps the smaller one"
+        assert desk.catalog.get(ours.key) == ours
     desk.catalog.admit(desk.origin.record(manifest_of(2, "b"), stamp=MAX_STAMP, **last))
     (refused,) = desk.author.publish(desk.draft(2), 0.0)
     assert isinstance(refused, PublishRefused)

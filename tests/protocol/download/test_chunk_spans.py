@@ -91,7 +91,7 @@ def test_span_ends_at_its_maximum_at_a_gap_and_with_its_request() -> None:
 
 
 @pytest.mark.parametrize("conditions", [{"throughput": 1e6}, {"throughput": 0.0}], ids=str)
-def test_older_peers_and_slow_links_get_single_chunks(conditions: dict) -> None:
+def test_slow_links_get_single_chunks(conditions: dict) -> None:
     assert Sender(**conditions).request(range(3)).bodies() == [(0, 1), (1, 1), (2, 1)]
 
 

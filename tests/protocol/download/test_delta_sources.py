@@ -17,7 +17,6 @@ OLD, NEW = manifest_of(CHUNKS), manifest_of(CHUNKS, "new")
 def share_of_trainer(*, ratio: float = 0.02, ticks_per_delta: int = 2, silent_from: float = inf) -> float:
     """The trainer sends a whole chunk at each tick. The player's chunks shrink to `ratio`."""
     puller, sent = Puller(), Counter()
-    puller.rules.compresses = lambda _: True
     puller.bases[NEW.root], puller.manifests[NEW.root] = OLD, NEW
     puller.link(TRAINER, PLAYER)
     puller.want(Origin().record(NEW), TRAINER, PLAYER)

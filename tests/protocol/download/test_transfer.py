@@ -373,11 +373,12 @@ def test_the_only_holder_may_try_again_after_a_wrong_chunk() -> None:
         )
 
 
-def test_body_of_wrong_length_is_discarded_and_penalized() -> None:
+def test_too_long_body_is_discarded_and_penalized() -> None:
     puller, _record = pulling(FORTY, A)
     _, request, index = puller.asked()[0]
-    out = puller.see(puller.transfer.bodies.body_arrives(A, request, index, 10, 0.0))
-    assert out[0] == DiscardBody(A, request, index, 10)
+    length = FORTY.chunk_size + 1
+    out = puller.see(puller.transfer.bodies.body_arrives(A, request, index, length, 0.0))
+    assert out[0] == DiscardBody(A, request, index, length)
     assert puller.transfer.scheduler.sources[A].strikes == 1
     puller.check()
 

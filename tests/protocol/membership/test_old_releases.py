@@ -12,9 +12,10 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.membership.member_states import REFUSED_DIAL_INTERVAL, REFUSED_SILENCE
 from ringgossip.protocol.membership.releases import is_too_old
 from ringgossip.protocol.peer import on_links
+from ringgossip.simulation.faults.builtin import Partition
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
-from tests.helpers.cores import KB, core, drain, holders, linked, long_world_of, told, world_of
+from tests.helpers.cores import KB, RARE_PROBES, core, drain, holders, linked, long_world_of, told, world_of
 
 OLD = "ringgossip 0.12.0"
 
@@ -150,3 +151,28 @@ def test_peers_that_know_each_other_only_as_old_link_after_their_upgrades(softwa
     restart(world, 1)
     restart(world, 2)
     assert linked(world) and not any(refusals(world, index) for index in range(3))
+
+
+@pytest.mark.slow
+def test_refused_member_is_not_gone_although_it_has_forgotten_us(software: dict[int, str]) -> None:
+    """The old peer then dials only its seed."""
+    settings = RARE_PROBES.with_values({"membership.tombstone_life": 600})
+    world = world_of(PeerSpec("seed"), PeerSpec("new"), PeerSpec("old"), settings=settings)
+    software[2] = OLD
+    restart(world, 2)
+    world.run(2 * REFUSED_SILENCE)
+    assert refusals(world, 1) and len(told(world, 1, events.PeerTooOld)) == 1
+    # Each time that the old peer meets us anew, its count for `retire --gone-for` begins again.
+    assert len([event for event in told(world, 2, events.PeerJoined) if event.name == "new"]) > 4
+
+
+@pytest.mark.slow
+def test_member_that_cannot_reach_a_refused_one_makes_no_other_forget_it(software: dict[int, str]) -> None:
+    settings = RARE_PROBES.with_values({"membership.tombstone_life": 600})
+    world = world_of(PeerSpec("seed"), PeerSpec("far"), PeerSpec("old"), settings=settings)
+    software[2] = OLD
+    restart(world, 2)
+    world.plan([Partition(at=world.now, group=(1,), others=(2,), seconds=None)])
+    world.run(2 * REFUSED_SILENCE)
+    assert not refusals(world, 1)
+    assert refusals(world, 0) and len(told(world, 0, events.PeerTooOld)) == 1

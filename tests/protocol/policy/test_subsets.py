@@ -120,14 +120,14 @@ def test_advertised_filters_are_bounded_and_unreadable_ones_are_ignored() -> Non
     assert filters_of(frozenset(broken)) == ()
 
 
-def test_exclude_is_advertised_beside_the_word_that_earlier_releases_read() -> None:
+def test_exclude_is_advertised_with_its_filter() -> None:
     plain = Filter("games", "*.db")
     narrow = plain._replace(exclude=("/merged/*",))
     words = with_filters(frozenset(), [narrow])
-    assert words > with_filters(frozenset(), [plain]) and filters_of(words) == (narrow,)
-    assert filters_of(with_filters(words, [narrow, plain])) == (plain,)
+    assert filters_of(words) == (narrow,)
+    assert set(filters_of(with_filters(words, [narrow, plain]))) == {narrow, plain}
     assert not with_filters(words, [plain._replace(exclude=("x" * 200,))])
-    assert filters_of(frozenset({'skip:["games","*",{},[1]]', 'skip:["games","*",{}]'})) == ()
+    assert filters_of(frozenset({'want:["games","*",{},1]'})) == ()
 
 
 def test_excluded_name_gets_only_its_backup_copies() -> None:

@@ -7,7 +7,7 @@ from pytest import approx
 from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest, page_changes
-from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, LinkId, SendChunk, SendPages
+from ringgossip.protocol.core import BeginPartial, LinkId, SendChunk, SendPages
 from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
@@ -123,17 +123,14 @@ def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
     assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
 
 
-def test_planes_are_tried_only_for_an_able_peer_on_a_slow_link() -> None:
-    def flags(able: bool, **more) -> tuple[bool, bool]:
-        [chunk] = granted(
-            ask(serving(accepts_planes=lambda peer: able, **more), request=1, indices=(0,), compressed=True)
-        )
-        return chunk.accepts_planes, chunk.try_planes
+def test_planes_are_tried_only_on_a_slow_link() -> None:
+    def tries(**more) -> bool:
+        [chunk] = granted(ask(serving(**more), request=1, indices=(0,), compressed=True))
+        return chunk.try_planes
 
-    assert flags(True, rate=SLOW_LINE / 2) == (True, True)
-    assert flags(False, rate=SLOW_LINE / 2) == (False, False)
-    assert flags(True, rate=2 * SLOW_LINE) == flags(True) == (True, False)
-    assert flags(True, budget=Budget(send_bytes_per_day=10**12)) == (True, False)
+    assert tries(rate=SLOW_LINE / 2)
+    assert not tries(rate=2 * SLOW_LINE) and not tries()
+    assert not tries(budget=Budget(send_bytes_per_day=10**12))
 
 
 def test_short_last_chunk_starts_no_cooldown() -> None:
@@ -172,9 +169,8 @@ def test_gain_too_small_for_fast_link_is_still_used_on_slow_link() -> None:
 
 
 def pulling() -> Puller:
-    """Return a puller that has the old version and links to A (can compress) and B (cannot)."""
+    """Return a puller that has the old version and links to A and B."""
     puller = Puller()
-    puller.rules.compresses = lambda one: one == A  # type: ignore[method-assign]
     puller.bases[RECORD.root] = OLD
     puller.link(A, B)
     return puller
@@ -208,28 +204,14 @@ def have_manifest(puller: Puller) -> None:
     puller.elsewhere[RECORD.root] = ((1 << 100) - 1) ^ ((1 << 10) - 1)  # unchanged chunks
 
 
-def test_deltas_are_requested_only_from_capable_peers() -> None:
-    for giver in (A, B):
-        puller = pulling()
-        have_manifest(puller)
-        puller.want(RECORD, giver)
-        wanted = puller.sent(GetChunks)[0].message
-        assert isinstance(wanted, GetChunks)
-        hashes = [OLD.chunk_hash(index) if index < 100 else bytes(HASH_BYTES) for index in wanted.indices]
-        assert wanted.compressed == (giver == A)
-        assert wanted.bases == (b"".join(hashes) if giver == A else b"")
-
-
-def test_compressed_body_is_accepted_only_if_requested() -> None:
-    for able in (True, False):
-        puller = pulling()
-        puller.rules.compresses = lambda one, able=able: able  # type: ignore[misc, method-assign]
-        have_manifest(puller)
-        puller.want(RECORD, A)
-        _, request, index = puller.asked()[0]
-        out = puller.see(puller.transfer.bodies.body_arrives(A, request, index, 100, 0.0))
-        assert isinstance(out[0], AcceptBody if able else DiscardBody)
-        assert puller.transfer.scheduler.sources[A].strikes == (0 if able else 1)
+def test_request_names_the_bases_of_its_chunks() -> None:
+    puller = pulling()
+    have_manifest(puller)
+    puller.want(RECORD, A)
+    wanted = puller.sent(GetChunks)[0].message
+    assert isinstance(wanted, GetChunks)
+    hashes = [OLD.chunk_hash(index) if index < 100 else bytes(HASH_BYTES) for index in wanted.indices]
+    assert wanted.compressed and wanted.bases == b"".join(hashes)
 
 
 def test_receive_limit_counts_compressed_bytes() -> None:

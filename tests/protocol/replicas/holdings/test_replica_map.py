@@ -322,12 +322,6 @@ def test_long_list_waits_for_its_receiver_and_is_requested_once(count: int) -> N
     )
 
 
-def test_earlier_release_gets_the_list_whole() -> None:
-    alice, bob = listing(5000)
-    parts = [send.message for send in alice.replica_map.receive(HoldingsWanted(), bob.me, ON, 0.0)[0]]
-    assert [(part.last, part.pauses) for part in parts] == [(False, False)] * 4 + [(True, False)]
-
-
 def test_changes_between_two_pages_count(monkeypatch: MonkeyPatch) -> None:
     monkeypatch.setattr(replica_map, "_PAGE", 1)
     first, dropped, regained = RECORDS[0:6:2]

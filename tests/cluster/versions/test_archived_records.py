@@ -1,4 +1,4 @@
-"""Archived records between real peers: beside a released version, and in a folder that it has opened."""
+"""Archived records between real peers."""
 
 import sqlite3
 import time
@@ -11,7 +11,6 @@ from ringgossip.identity.credentials import Credentials
 from ringgossip.storage.index import tables
 from tests.helpers.cluster import Cluster, Node, everywhere
 from tests.helpers.deliveries import arrives, publish
-from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 COUNT = 1000  # a full batch, which is archived at once
@@ -51,9 +50,9 @@ def known(node: Node) -> int:
     return len(node.client.artifacts(unlisted=True))
 
 
-def test_released_newcomer_gets_listed_and_archived_records(cluster: Cluster, tmp_path: Path) -> None:
+def test_newcomer_gets_listed_and_archived_records(cluster: Cluster, tmp_path: Path) -> None:
     """The listed records come first, followed by an empty `Records`."""
-    ours, old = cluster.node("ours"), cluster.node("old")
+    ours, other = cluster.node("ours"), cluster.node("other")
     gone = Credentials.load(enroll(cluster.authority, "gone", tmp_path / "gone"))
     ours.start().stop()
     write_ended(ours, gone, COUNT, sequence=5)
@@ -61,45 +60,31 @@ def test_released_newcomer_gets_listed_and_archived_records(cluster: Cluster, tm
     (tmp_path / "hasty.py").write_text(HASTY)
     ours.start(program=(str(tmp_path / "hasty.py"),))
     until(lambda: ours.logs("archived"))
-    old.start(python=python_of(NEWEST))
-    until(lambda: old.counter("records_admitted") == COUNT)
-    assert old.counter("protocol_errors") == ours.counter("protocol_errors") == 0
+    other.start()
+    until(lambda: other.counter("records_admitted") == COUNT)
+    assert other.counter("protocol_errors") == ours.counter("protocol_errors") == 0
 
 
-def test_archive_serves_a_released_peer_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
-    released = python_of(NEWEST)
-    ours, old = cluster.node("ours"), cluster.node("old")
+def test_archive_is_served_and_its_names_continue(cluster: Cluster, tmp_path: Path) -> None:
+    ours, other = cluster.node("ours"), cluster.node("other")
     gone = Credentials.load(enroll(cluster.authority, "gone", tmp_path / "gone"))
-    ours.start(python=released).stop()
+    ours.start().stop()
     write_ended(ours, gone, COUNT, sequence=5)
     ours.start()
-    old.start(python=released)
-    until(lambda: known(old) == COUNT)
+    other.start()
+    until(lambda: known(other) == COUNT)
     ours.stop()
     with index_of(ours) as database:
         assert tables.records(database) == ()
 
     # The digests agree, and a name continues above an archived record of another author.
     ours.start()
-    cluster.meet(ours, old)
+    cluster.meet(ours, other)
     (tmp_path / "7.pth").write_bytes(b"weights")
     published = ours.client.publish("models", tmp_path / "7.pth", timeout=TIMEOUT).artifact
     assert published.sequence == 6
-    everywhere((old,), published)
-    assert ours.counter("records_admitted") == 1 and old.counter("protocol_errors") == 0
-
-    # The released version replaces two archived records in our folder.
-    ours.stop()
-    old.stop()
-    write_ended(old, gone, 2, sequence=9, withdrawn=False)
-    ours.start(python=released)
-    old.start(python=released)
-    until(lambda: len(ours.client.artifacts()) == 3)
-    old.stop()
-    ours.stop()
-    ours.start()
-    assert sorted(one.name for one in ours.client.artifacts()) == ["0.pth", "1.pth", "7.pth"]
-    assert known(ours) == COUNT + 1
+    everywhere((other,), published)
+    assert ours.counter("records_admitted") == 1 and other.counter("protocol_errors") == 0
 
 
 def test_delivered_file_goes_although_its_record_was_archived_meanwhile(
