@@ -363,7 +363,7 @@ def check_peer(status: Status) -> list[Finding]:
     found = [finding_of(_CHECK_OF.get(one.code, "peer"), one) for one in problems_of(status)]
     if status["status"] != HEALTHY:
         return found
-    if status.get("awaits_seeds"):
+    if status["awaits_seeds"]:
         do = "wait a few seconds; then check that a peer runs at `seeds:`, with its TCP port open"
         return [wrong("peer", "no seed has answered yet", do), *found]
     return [well("peer", str(status["verdict"])), *found]
@@ -426,7 +426,7 @@ def check_routes(status: Status) -> list[Finding]:
 def check_paths(status: Status) -> list[Finding]:
     """Report links that packet loss limits for lack of BBR, and path MTU black holes."""
     found, links = [], status["links"]
-    lossy = [link for link in links if link.get("no_bbr") and link["congestion"] != "bbr" and _is_lossy(link)]
+    lossy = [link for link in links if link["no_bbr"] and link["congestion"] != "bbr" and _is_lossy(link)]
     if lossy:
         worst = max(lossy, key=lambda link: link["loss"])
         text = (
@@ -435,7 +435,7 @@ def check_paths(status: Status) -> list[Finding]:
         )
         do = "on the host, `modprobe tcp_bbr` and add bbr to net.ipv4.tcp_allowed_congestion_control; "
         found.append(wrong("TCP", text, do + "or raise `streams: {per_peer}` on both nodes"))
-    if holes := [link["peer"] for link in links if link.get("mtu_black_hole")]:
+    if holes := [link["peer"] for link in links if link["mtu_black_hole"]]:
         text = f"large packets were dropped on the path to {names_text(holes)} (path MTU black hole)"
         do = "lower the MTU of the interface, or `sysctl net.ipv4.tcp_mtu_probing=1`"
         found.append(well("TCP", f"{text}; smaller ones are used now. To avoid the first stall, {do}"))
@@ -755,7 +755,7 @@ def _ask_peer(data: Path | None) -> _PeerReport:
 def _check_machine(config: PeerConfig, status: Status | None) -> list[Finding]:
     return [
         *check_variables(config, os.environ),
-        *check_credentials(config, 0 if status is None else status.get("certificate_ends", 0)),
+        *check_credentials(config, 0 if status is None else status["certificate_ends"]),
         *(_unless_stalled(partial(_check_disks, config)) or [unknown("disk", "a folder does not answer")]),
         *check_first_start(config),
         *check_mapping(config, os.environ),

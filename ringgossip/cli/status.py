@@ -85,7 +85,7 @@ def _text(status: Mapping[str, Any], everything: bool = False) -> str:
         shown = rows if everything else rows[:_MAX_ROWS]
         more = f"\nand {len(rows) - len(shown)} more: see --all" if len(shown) < len(rows) else ""
         parts.append(table(head, shown, right=("size", "times")) + more if rows else "")
-    parts.append(waiting_table(status.get("queue", {}), None if everything else _MAX_ROWS))
+    parts.append(waiting_table(status["queue"], None if everything else _MAX_ROWS))
     if everything:
         figures = [
             (_LABELS.get(key, key.replace("_", " ")), _number(key, value)) for key, value in _flat(status)
@@ -128,16 +128,16 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
 
     yield "node", [
         phrase("{}", "node"),
-        phrase("role {}", "role") if status.get("role") != "selfplay" else "",  # The default says nothing.
+        phrase("role {}", "role") if status["role"] != "selfplay" else "",  # The default says nothing.
         phrase("zone {}", "zone"),
         phrase("cluster {}", "cluster"),
         phrase("at {}", "address"),
         phrase("up {}", "uptime_seconds"),
     ]  # fmt: skip
     yield "folders", [folders_text(status["folders"])] if "folders" in status else []
-    for mirror in status.get("saves", ()):
+    for mirror in status["saves"]:
         yield from _saves(mirror, is_named=len(status["saves"]) > 1)
-    yield "members", [phrase(f"{{}} {state}", f"members {state}") for state in status.get("members", ())]
+    yield "members", [phrase(f"{{}} {state}", f"members {state}") for state in status["members"]]
     yield "artifacts", [
         phrase("{} in the cluster", "sync artifacts", always=True),
         phrase("{} stored here", "sync held", always=True),
@@ -156,7 +156,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "traffic", [
         phrase("{} received", "counters chunk_bytes_received", always=True),
         phrase("{} sent", "counters chunk_bytes_sent", always=True),
-        phrase("{} to other zones", "bytes_sent_to_other_zones", always=bool(status.get("zone"))),
+        phrase("{} to other zones", "bytes_sent_to_other_zones", always=bool(status["zone"])),
         phrase("{} relayed today", "forwarding bytes_today"),
         phrase("budget: {}", "sync budget"),
     ]  # fmt: skip
@@ -182,7 +182,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} up", "bucket bytes_uploaded"),
         phrase("{} down", "bucket bytes_downloaded"),
     ]  # fmt: skip
-    delivered = status.get("delivered", {})
+    delivered = status["delivered"]
     yield "delivered", [
         count_text(delivered["count"], "path") if delivered.get("count") or delivered.get("rules") else "",
         phrase("{} blocked", "delivered blocked"),
@@ -199,33 +199,33 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
 
 def _tables(status: Mapping[str, Any]) -> Iterator[tuple[Sequence[str], list[Sequence[object]]]]:
     """Yield the head and the rows of each table. Tables without rows are not printed."""
-    skipped = status.get("shared", {}).get("files", ())
+    skipped = status["shared"].get("files", ())
     yield ("shared, but not published", "because"), [(file["path"], file["reason"]) for file in skipped]
-    delivered = status.get("delivered", {})
+    delivered = status["delivered"]
     yield ("not delivered", "because"), [(one["path"], one["reason"]) for one in delivered.get("files", ())]
     yield ("kept version", "size", "stays because"), [
         (entry["artifact"], bytes_text(entry["size"]), entry["reason"])
-        for entry in status.get("kept", {}).get("versions", ())
+        for entry in status["kept"].get("versions", ())
     ]  # fmt: skip
     yield ("in the bucket",), [(line,) for line in (status.get("bucket") or {}).get("faults", ())]
-    yield ("pinned",), [(artifact,) for artifact in status.get("pinned", ())]
+    yield ("pinned",), [(artifact,) for artifact in status["pinned"]]
     yield ("kind", "is known", "nodes"), [
         (kind, by, ", ".join(names))
         for key, by in (("unknown_here", "not here, but by"), ("unknown_at", "here, but not by"))
-        for kind, names in status.get("kinds", {}).get(key, {}).items()
+        for kind, names in status["kinds"].get(key, {}).items()
     ]  # fmt: skip
     yield ("node", "route", "failed routes"), [
         (link["peer"], link["route"], "; ".join(f"{route}: {why}" for route, why in link["failed"].items()))
-        for link in status.get("links", ())
+        for link in status["links"]
         if link.get("route") not in (None, "direct")
     ]  # fmt: skip
     yield ("at its quota", "stored", "limit", "waiting"), [
         (full["name"], bytes_text(full["used"]), bytes_text(full["limit"]), full["waiting"])
-        for full in status.get("quotas", ())
+        for full in status["quotas"]
     ]  # fmt: skip
     yield ("node", "reached its limit of", "times", "last"), [
         (hit["member"], hit["limit"], hit["times"], seconds_text(hit["seconds_ago"]) + " ago")
-        for hit in status.get("limits", ())
+        for hit in status["limits"]
     ]  # fmt: skip
 
 

@@ -102,8 +102,8 @@ def sections(seen: Cluster, lines: int = _ALL, width: int = _ALL) -> list[str]:
     """
     found = []
     if problems := _problems(seen):
-        found.append(_wrapped(problems, width, lines // 3, seen.get("more_problems", 0)))
-    found += filter(None, [_kinds(seen.get("kinds", ())), _bucket(seen)])
+        found.append(_wrapped(problems, width, lines // 3, seen["more_problems"]))
+    found += filter(None, [_kinds(seen["kinds"]), _bucket(seen)])
     if seen["transfers"]:
         # Transfers get at most half of the remaining lines; nodes get the rest.
         room = (lines - sum(part.count("\n") + 2 for part in found)) // 2

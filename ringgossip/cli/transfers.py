@@ -22,7 +22,7 @@ def transfers_command(data: Path | None, as_json: bool) -> None:
         transfers = client.transfers()
         uploads = client.uploads()
         status = client.status()
-    waiting, links = status.get("queue", {}), {link["peer"]: link for link in status.get("links", ())}
+    waiting, links = status["queue"], {link["peer"]: link for link in status["links"]}
     for entry in transfers:
         entry["sources"] = [
             {"name": name, **{key: links.get(name, {}).get(key) for key in ("rtt_seconds", "connections")}}

@@ -200,7 +200,6 @@ def test_unreachable_port_fails_only_if_advertised() -> None:
     assert check_reachability(closed, advertised=False)[0].ok
     assert check_reachability([*closed, row("carol")], advertised=True)[0].ok
     assert check_reachability([], advertised=True)[0].ok is None
-    assert "too old" in check_reachability(None, advertised=True)[0].text
 
 
 def test_small_path_mtu_is_reported() -> None:

@@ -92,7 +92,14 @@ def test_token_is_reported_a_week_ahead_unless_it_is_short(
 
 
 def test_members_shows_a_drained_node_and_no_default_role() -> None:
-    one = {"name": "a", "state": "alive", "role": "selfplay", "addresses": [], "breakers": {}}
+    one = {
+        "name": "a",
+        "state": "alive",
+        "role": "selfplay",
+        "addresses": [],
+        "breakers": {},
+        "abilities": [],
+    }
     assert members._table([one | {"abilities": ["leaving"]}]).split()[3:6] == ["a", "alive,", "leaving"]
     assert "selfplay" in members._table([one, one | {"role": "training"}])
 

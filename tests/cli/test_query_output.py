@@ -20,7 +20,6 @@ import pytest
 
 from ringgossip.artifacts import Artifact
 from ringgossip.cli import main
-from ringgossip.errors import OperationFailed
 from tests.helpers.facts import Saying, says
 from tests.helpers.peers import PeerProcess, make_cluster, write_config
 from tests.helpers.waiting import TIMEOUT, until
@@ -284,17 +283,6 @@ def test_uploads_show_receiver_and_rate(
     assert lines[:2] == ["Nothing is being received.", ""]
     assert re.fullmatch(r"models/alice/sent\.pth +[\d.]+ MB/s  bob", lines[3])
     until(lambda: not alice.client.uploads())
-
-
-def test_transfers_works_with_a_peer_that_lacks_uploads(
-    capsys: Captured, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def uploads() -> None:
-        raise OperationFailed("this peer knows no call 'uploads'")
-
-    client = contextlib.nullcontext(SimpleNamespace(transfers=list, uploads=uploads, status=dict))
-    monkeypatch.setattr("ringgossip.cli.transfers.local_client", lambda _: client)
-    assert as_text(capsys, "transfers") == "Nothing is being received.\n"
 
 
 @pytest.mark.slow

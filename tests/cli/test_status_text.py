@@ -12,6 +12,10 @@ STATUS = {
     "sync": {"artifacts": 0, "missing": 0, "transfers": 2, "last_completed_seconds_ago": 4.0},
     "forwarding": {"bytes_today": 0, "bytes_per_day": 2048},
     "pinned": [f"models/a/{number}.pth" for number in range(100)],
+    "role": "selfplay",
+    "zone": "",
+    **{key: [] for key in ("problems", "saves", "links", "quotas", "limits")},
+    **{key: {} for key in ("queue", "shared", "delivered", "kept", "kinds")},
 }
 
 

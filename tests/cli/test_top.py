@@ -28,12 +28,18 @@ def node(name: str, state: str = "alive", lacked: int = 0, **more: Any) -> dict[
     }
 
 
+def error(name: str, text: str) -> dict[str, Any]:
+    return {"severity": "error", "text": text, "nodes": [name]}
+
+
 def seen(*nodes: dict[str, Any], transfers: int = 0) -> dict[str, Any]:
     one = {"artifact": "games/a/games.db", "from": ["a", "b"], "to": "c", "done": MB, "total": 4 * MB,
            "bytes_per_second": 1_000_000, "seconds_left": 3.1}  # fmt: skip
     return {
         "verdict": "3 nodes; b\u202e is lost",
-        "trouble": [{"node": "b", "text": "is lost: start it again"}],
+        "problems": [error("b", "is lost: start it again")],
+        "more_problems": 0,
+        "kinds": [],
         "nodes": list(nodes),
         "more_nodes": 0,
         "transfers": [one] * transfers,
@@ -87,7 +93,7 @@ def test_advice_is_whole_on_a_narrow_terminal(monkeypatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("LINES", "24")
     advice = " ".join(f"word-{number}" for number in range(25))
-    cluster = seen(node("a")) | {"mood": "trouble", "trouble": [{"node": "a", "text": advice}] * 3}
+    cluster = seen(node("a")) | {"mood": "trouble", "problems": [error("a", advice)] * 3}
     console = Console(width=80, file=io.StringIO())
     console.print(_screen(cluster, ""))
     shown = " ".join(console.file.getvalue().split())

@@ -73,4 +73,3 @@ def test_doctor_names_loss_without_bbr_and_black_holes() -> None:
     assert findings(no_bbr=None) == findings(loss=None) == findings(rtt_seconds=0.002) == []
     [finding] = findings(loss=0.0, mtu_black_hole=True)
     assert "MTU" in finding.text and "tcp_mtu_probing" in finding.text
-    assert check_paths({"links": [{"peer": "of an older release"}]}) == []

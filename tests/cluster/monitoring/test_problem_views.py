@@ -120,4 +120,4 @@ def test_commands_work_on_a_running_peer_of_the_last_release(
     until(lambda: "notes.txt" in run.text("status", old))
     assert "notes.txt" in run.text("top", old)
     assert "not_published" in [found["code"] for found in run.json("doctor", old, code=1)["problems"]]
-    assert run.json("drain", old)["below"] == []
+    assert run.json("drain", old, code=1)["unpublished"]

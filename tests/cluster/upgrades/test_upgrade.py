@@ -36,13 +36,16 @@ Eviction._jittered = lambda *_: print('scan', file=sys.stderr, flush=True) or 1.
 exit(main())
 """
 # A peer that begins a new base after two patches, and often scans its bucket, so that it prunes soon.
+# It also rejects a replaced gossip key after two seconds.
 HASTY = """
 from ringgossip.bucket import upload
 from ringgossip.cli import main
+from ringgossip.protocol import key_rotation
 from ringgossip.protocol.bucket import discovery
 
 upload._MAX_PATCHES = 2
 discovery.SCAN_INTERVAL = 3.0
+key_rotation.USE_AFTER = key_rotation.END_AFTER = 1.0
 exit(main())
 """
 
@@ -194,8 +197,8 @@ def test_upgrade_node_by_node_loses_nothing(cluster: Cluster, tmp_path: Path, or
             node.stop()
             old.remove(node)
             new.append(node.start(program=("-c", HASTY)))
-            if role == "store":  # Only one of the two groups hears of the new key.
-                assert main(["rotate-keys", str(cluster.authority), "--data", str(node.data)]) == 0
+            if len(new) == 2:  # Only the store's group hears of the new key.
+                assert main(["rotate-keys", str(cluster.authority), "--data", str(nodes["store"].data)]) == 0
             for group in (old, new):
                 cluster.meet(*group)
                 has_keys = any("bucket" in member.keys for member in group)
