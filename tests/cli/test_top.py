@@ -24,6 +24,7 @@ def node(name: str, state: str = "alive", lacked: int = 0, **more: Any) -> dict[
         "send_bytes_per_second": 2_500_000,
         "disk_used": 0.5,
         "software": "ringgossip 0.2.0",
+        "abilities": [],
         **more,
     }
 

@@ -66,7 +66,7 @@ async def test_whichever_side_found_it_new_connections_have_small_packets(finder
 def test_doctor_names_loss_without_bbr_and_black_holes() -> None:
     def findings(**changes: object) -> list:
         link = {"peer": "far", "congestion": "cubic", "no_bbr": "the kernel refuses BBR", "loss": 0.001}
-        return check_paths({"links": [link | {"rtt_seconds": 0.1} | changes]})
+        return check_paths({"links": [link | {"rtt_seconds": 0.1, "mtu_black_hole": False} | changes]})
 
     [finding] = findings()
     assert finding.ok is False and "far (0.10% at 100 ms)" in finding.text and "tcp_bbr" in finding.do

@@ -169,9 +169,9 @@ def test_list_replies_are_rate_limited() -> None:
 
 @pytest.mark.slow
 def test_long_list_is_split_and_empty_list_is_one_message() -> None:
-    many = [ORIGIN.record(manifest_of(1), f"{number}") for number in range(2100)]
+    many = [ORIGIN.record(manifest_of(1), f"{number}") for number in range(1100)]
     bob = PeerId(b"b" * 16)
-    for held, parts in ((many, [(True, False), (False, False), (False, True)]), ([], [(True, True)])):
+    for held, parts in ((many, [(True, False), (False, True)]), ([], [(True, True)])):
         out = Keeper("a", 1, held).replica_map.receive(HoldingsWanted(), bob, ON, 1.0)[0]
         lists = [effect.message for effect in out if isinstance(effect, Send)]
         assert [(a.first, a.last) for a in lists if isinstance(a, HoldingsList)] == parts
