@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from ringgossip.errors import ArtifactRefused, StoreError, TimedOut, UsageError
+from ringgossip.node.commits import folder as commits_folder
 from ringgossip.storage.delivery import delivery
 from tests.helpers.mirrors.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write
 from tests.helpers.virtual.programs import archive
@@ -377,3 +378,19 @@ async def test_commit_that_cannot_be_stored_leaves_the_waiting_one_as_it_was(sta
     assert shown(b) == committed and sorted(uncommitted(a)) == ["new", "o", "w"]
     await commit(a)
     assert shown(b) == shown(a)
+
+
+@pair
+async def test_symlink_that_is_listed_as_a_folder_stays_a_copy(start, a, b):
+    list_scope = commits_folder.list_scope
+
+    def without_links(*arguments, **keywords):
+        return list_scope(*arguments, **keywords | {"is_sent_as_link": lambda name: False})
+
+    for step, lister in ("s1", without_links), ("s2", list_scope):
+        delete(a, *a.work.glob("models/*"))
+        (a.work / "models/last").symlink_to(step)
+        with patch.object(commits_folder, "list_scope", lister):
+            await commit(a, f"{step}/w", rest=20)
+        assert shown(b)["last/w"] == shown(a)[f"{step}/w"]
+        assert not (b.work / "models/last").is_symlink()
