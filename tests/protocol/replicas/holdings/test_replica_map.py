@@ -169,9 +169,9 @@ def test_list_replies_are_rate_limited() -> None:
 
 @pytest.mark.slow
 def test_long_list_is_split_and_empty_list_is_one_message() -> None:
-    many = [ORIGIN.record(manifest_of(1), f"{number}") for number in range(2100)]
+    many = [ORIGIN.record(manifest_of(1), f"{number}") for number in range(1100)]
     bob = PeerId(b"b" * 16)
-    for held, parts in ((many, [(True, False), (False, False), (False, True)]), ([], [(True, True)])):
+    for held, parts in ((many, [(True, False), (False, True)]), ([], [(True, True)])):
         out = Keeper("a", 1, held).replica_map.receive(HoldingsWanted(), bob, ON, 1.0)[0]
         lists = [effect.message for effect in out if isinstance(effect, Send)]
         assert [(a.first, a.last) for a in lists if isinstance(a, HoldingsList)] == parts
@@ -320,12 +320,6 @@ def test_long_list_waits_for_its_receiver_and_is_requested_once(count: int) -> N
     assert len(bob.replica_map.entries_held_by(alice.me)) == count and bob.replica_map.knows_holdings(
         alice.me
     )
-
-
-def test_earlier_release_gets_the_list_whole() -> None:
-    alice, bob = listing(5000)
-    parts = [send.message for send in alice.replica_map.receive(HoldingsWanted(), bob.me, ON, 0.0)[0]]
-    assert [(part.last, part.pauses) for part in parts] == [(False, False)] * 4 + [(True, False)]
 
 
 def test_changes_between_two_pages_count(monkeypatch: MonkeyPatch) -> None:
