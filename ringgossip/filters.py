@@ -3,7 +3,7 @@
 An artifact's board and player count come from the first of these that states them: its metadata `board_type`
 and `num_players`, or `config_key`; `board_configs`, which lists those of a database's games; its name
 (`best_hex8_2p.pth`).
-Names are read when a filter is applied, so they also work for artifacts of older releases.
+Names are read when a filter is applied, so they also work for artifacts without metadata.
 
 Client programs import this module too, so keep its imports cheap.
 """

@@ -3,8 +3,6 @@
 A user sends a data set with `--share dataset=./data`. Such a named kind behaves like `files`. `KINDS[name]`
 describes it, but it is not among the keys of `KINDS`. So two peers in one process may use different names,
 and each keeps its own list (`PeerConfig.named_kinds`).
-
-This is apart from `kinds.py` for running programs of earlier releases, which keep theirs in memory.
 """
 
 from collections.abc import Iterable

@@ -108,7 +108,7 @@ class _VersionFields(NamedTuple):
 
 
 class Version(_VersionFields, HasJson):
-    """One version of a name that living members hold; `published_at` is None for authors before 0.3.0."""
+    """One version of a name that living members hold; `published_at` is None if its record has no time."""
 
     # Programs unpack the tuple, so its length is fixed: later additions are attributes only.
     name = ""
@@ -366,7 +366,7 @@ class Member(Result):
 
     @property
     def facts(self) -> "MemberMetadata":
-        """The member's node metadata. What an older peer does not report has its default."""
+        """The member's node metadata."""
         from ringgossip.identity.member import MemberMetadata
 
         fields = {name: self[name] for name in MemberMetadata.__match_args__ if name in self}

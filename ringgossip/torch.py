@@ -47,7 +47,7 @@ __all__ = ["Latest", "Saving", "Version", "latest", "save"]
 FOLDER: Final = "saved"  # The subfolder of the peer's data folder to which `save` writes by default.
 _MAX_PENDING: Final = 2  # copies of a state in memory: one being written, one queued
 # How often `latest` checks whether another node has taken over the model's name. That node's version numbers
-# can be lower if it runs an older release, so waiting for a higher number would miss it.
+# can be lower, so waiting for a higher number would miss it.
 _POLL_SECONDS: Final = 5.0
 _ANSI_STYLE: Final = re.compile(r"\x1b\[[0-9;]*m")
 

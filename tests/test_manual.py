@@ -27,7 +27,9 @@ from ringgossip.simulation.stories.schema import BLOCKS as STORY_BLOCKS
 from ringgossip.simulation.stories.schema import TASKS, PeerBlock, StoryFile
 from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, SEEN
 from ringgossip.strategies import PLANS
-from tests.helpers.manual import PATHS, REPOSITORY, TEXTS, table_rows
+from tests.helpers.manual import MANUAL, PATHS, REPOSITORY, TEXTS, table_rows
+
+CHANGELOG = REPOSITORY / "ringgossip/CHANGELOG.md"
 
 
 def test_every_file_that_is_named_exists() -> None:
@@ -43,8 +45,8 @@ def anchors(text: str) -> set[str]:
 
 
 def test_every_link_leads_to_a_page_and_its_heading() -> None:
-    for name, text in TEXTS.items():
-        folder = PATHS[name].parent
+    for page in (*PATHS.values(), CHANGELOG):
+        name, folder, text = page.name, page.parent, page.read_text()
         for path, anchor in re.findall(r"\]\(([^):#]*)#?([^):]*)\)", text):
             path = path or name
             assert (folder / path).is_file(), (name, path)
@@ -58,29 +60,29 @@ def test_the_contents_and_help_list_every_page_in_the_same_parts_and_words() -> 
     assert listed == [
         (part, [(name, PAGES[name], about) for name, about in pages.items()]) for part, pages in PARTS.items()
     ]
-    assert {f"{name}.md" for name in PAGES} == set(TEXTS) - {"README.md"}
+    assert {f"{name}.md" for name in PAGES if name != "changelog"} == set(TEXTS) - {"README.md"}
     assert not PAGES.keys() & COMMANDS.keys()  # `help` would show the command.
 
 
 def test_the_title_of_a_page_is_its_name() -> None:
-    assert [name for name in PAGES if anchors(TEXTS[f"{name}.md"].splitlines()[0]) != {name}] == []
+    titles = {name: (MANUAL / path).read_text().splitlines()[0] for name, path in PAGES.items()}
+    assert [name for name, title in titles.items() if anchors(title) != {name}] == []
 
 
-def test_the_page_of_releases_has_the_commits_that_the_gate_installs() -> None:
-    installed = re.findall(r"\b(0\.\d+\.0) ([0-9a-f]{7})", (REPOSITORY / ".ci/environments.sh").read_text())
-    listed = [(release, commit[:7]) for release, commit in table("releases.md", "release")[1:]]
-    assert sorted(listed) == sorted(installed)
+def test_the_changelog_has_every_release_whose_data_is_stored() -> None:
+    stored = {path.parent.name for path in REPOSITORY.glob("tests/released/*/expected.json")}
+    listed = re.findall(r"^## (\S+)$", CHANGELOG.read_text(), re.MULTILINE)
+    assert set(listed) == {ringgossip.__version__, *stored}
 
 
 def test_there_are_at_most_a_dozen_terms() -> None:
     assert len(table("glossary.md", "term")[1:]) <= 12
 
 
-def test_only_the_pages_on_upgrades_name_a_release() -> None:
+def test_only_the_page_on_upgrades_names_a_release() -> None:
     prose = {name: re.sub(r"(?ms)^```.*?^```", "", text) for name, text in TEXTS.items()}
     assert [name for name, text in prose.items() if re.search(r"(?<![\d.])0\.\d+\.0(?!\.?\d)", text)] == [
-        "upgrade-or-downgrade.md",
-        "releases.md",
+        "upgrade.md"
     ]
 
 

@@ -146,7 +146,6 @@ class Client(Verbs):
         """Make a call without blocking: yield the connection whenever the caller must wait to read."""
         if self._is_in_program:
             register_with_yaml()
-        # Only an attached program may send `quiet`: a client's peer may be 0.1.0, which refuses it.
         given = {**call.arguments, "quiet": True} if call.quiet and self._about else call.arguments
         parts: Parts = {}
         while True:

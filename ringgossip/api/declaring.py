@@ -6,8 +6,7 @@
     Verb.call(arguments)    --->  {"call": NAME, "with": {...}}        --->  Verb.check(given)
     Call.read(result, parts) <--  {"part": [...]} ... {"result": ...}  <---  Verb.split(value)
 
-An argument that is None or equals its default is not sent. A running peer of an older release therefore
-refuses a newer parameter only if the caller uses it.
+An argument that is None or equals its default is not sent.
 """
 
 from collections.abc import Callable, Coroutine, Mapping

@@ -333,8 +333,7 @@ class Verbs:
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the authority's signed order to rotate the gossip key. It is gossiped to every peer.
 
-        Returns the members that are too old to support rotation, which only a peer of an earlier release can
-        have. Raises `UsageError` for an invalid order.
+        Returns an empty list. Raises `UsageError` for an invalid order.
         """
 
     # --- the state of the peer and the cluster ----------------------------------------------------

@@ -93,7 +93,7 @@ class RecordObject(NamedTuple):
 
 
 def suffix_of(record: Record) -> str:
-    """Return the end of a record's key. Release 0.3.0 skips `.v2`; it would take these games for SQLite."""
+    """Return the end of a record's key. `.v2` marks games that are no SQLite database."""
     return ".v2" if record.is_jsonl and not record.name.endswith(".jsonl") else ""
 
 

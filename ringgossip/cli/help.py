@@ -61,10 +61,10 @@ def page(topic: str) -> str:
 
     def reference(link: re.Match[str]) -> str:
         """Replace a link to another page with the command that shows it."""
-        words, target = link.groups()
+        words, target = link[1], link[2].lower()
         return words if target == topic else f"{words} (`ringgossip help {quoted(target)}`)"
 
-    return re.sub(r"\[([^]]+)\]\((?:\.\./)?(?:\w+/)?([\w-]+)\.md(?:#[\w-]+)?\)", reference, text)
+    return re.sub(r"\[([^]]+)\]\((?:[\w.]+/)*([\w-]+)\.md(?:#[\w-]+)?\)", reference, text)
 
 
 def _source(topic: str) -> str:

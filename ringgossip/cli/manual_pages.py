@@ -28,7 +28,7 @@ PARTS = {
         "back-up-keys-and-recover": "replace the first machine, or start over",
         "back-up-to-a-bucket": "use S3 or a NAS, and give all machines back",
         "connect-through-firewalls": "NAT, VPNs, HTTPS and ssh",
-        "upgrade-or-downgrade": "install another release",
+        "upgrade": "install a new release",
         "simulate-faults": "run and write stories",
         "run-experiments": "compare settings in the simulator, and add your own code",
     },
@@ -52,7 +52,7 @@ PARTS = {
         "data-folder-and-bucket": "what is stored there",
         "security": "rights, quotas and the threat model",
         "stories": "the simulator's keys, faults, promises and measures",
-        "releases": "their commits, and what needs action",
+        "changelog": "what each release brings, and the steps of an upgrade",
     },
     "Internals": {
         "design": "protocol, wire and data formats, limits of scale",
@@ -64,4 +64,5 @@ PARTS = {
 }
 # name -> path below docs/
 PAGES = {name: f"{part.lower()}/{name}.md" for part, names in PARTS.items() for name in names}
+PAGES["changelog"] = "../CHANGELOG.md"
 PAGES["contents"] = "contents.md"

@@ -16,7 +16,7 @@ _MAX_FOLDERS = 1000  # searched for a name with braces
 def empty_matches(keys: Mapping[str, Any]) -> Iterator[str]:
     """Yield a notice for each entry whose `match:` has no value. `keys` are valid, and as YAML gives them.
 
-    `""` and `[]` are refused, but 0.3.0 accepted null.
+    `""` and `[]` are refused, but null is accepted.
     """
     for key in ("share", "deliver", "retention", "want", "want_filters"):
         entries = keys.get(key)

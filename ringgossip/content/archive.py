@@ -130,7 +130,7 @@ class Archive:
         rows, names, counts, indices = self._rows, self._names, self._counts, self._indices
         added: dict[str, bytearray] = {}
         length, unpack = _NUMBERS.size, _NUMBERS.unpack_from
-        for key_hash, record_hash, summary in entries:  # This loop is most of an old peer's startup.
+        for key_hash, record_hash, summary in entries:  # This loop is most of a long-lived peer's startup.
             index = indices.get(summary[length:])
             if index is None and (index := self._new_group(summary[length:])) is None:
                 continue

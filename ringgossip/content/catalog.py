@@ -182,7 +182,7 @@ class Catalog:
         """Return the set that an admitted record belongs to."""
         if record.is_folder:
             return folders_of(record.kind)
-        if is_jsonl_name(record.kind, record.name) and EPOCH in record.metadata:  # as 0.6.0 sorts them
+        if is_jsonl_name(record.kind, record.name) and EPOCH in record.metadata:  # see `sets.py`
             return JSONL_GAMES if record.name.endswith(".jsonl") else NDJSON_GAMES
         signer = self._certificates.get(record.signer)
         return JOINED.get(record.kind, record.kind) if signer and signer.grant is not None else record.kind
@@ -291,7 +291,7 @@ class Catalog:
     def is_rotated_out(self, record: Record) -> bool:
         """Return whether a file of a series was expired by its author's withdrawal, or by a cutoff.
 
-        That is how `newest: N` and mirrors rotate checkpoints. Records of 0.3.0 do not say so.
+        That is how `newest: N` and mirrors rotate checkpoints. Not every record says so.
         """
         if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
             return False

@@ -157,11 +157,6 @@ _SAMPLES, _SAMPLE_BYTES = 16, 2048
 MIN_GAIN: Final = 1 / 16  # Fraction of the chunk; a smaller saving is not worth decompressing.
 
 
-def can_compress() -> bool:
-    """Return whether zstd is available."""
-    return True
-
-
 def looks_compressed(body: memoryview) -> bool:
     """Return whether `body` starts with the zstd magic number. An uncompressed chunk may do so too."""
     return body[:4] == _MAGIC

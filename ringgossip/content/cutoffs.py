@@ -9,7 +9,7 @@ carry a `cutoff`, which says that `cutoff_count` names at or above that position
 
 In the series of a mirror, a cutoff covers only its carrier's own name, and is a time of publication. That is
 how `expire` ends what a lost trainer left: the mirrored versions of that name from before then, with their
-sidecars, unless they are pinned or offloaded. Releases before 0.6.0 go on listing them.
+sidecars, unless they are pinned or offloaded.
 
 Like all of the catalog, the result depends only on the set of records and certificates.
 """

@@ -88,7 +88,7 @@ def _descent_of_finished_file(earlier: Record, later: Record) -> Descent:
     is_later_run = earlier.store == later.store and earlier.attrs.resumed_at < later.attrs.resumed_at
     if (keeps_history or is_later_run) and earlier.sequence == later.sequence:
         return Descent.OTHER_FOLDER
-    # Authors of 0.3.0 publish a leftover over their own version from another data folder.
+    # An old record may be a leftover, published over its author's version from another data folder.
     is_leftover = later.attrs.preexisting and later.attrs.saved_at < earlier.attrs.saved_at
     if is_leftover and _is_from_other_folder(earlier, later):
         return Descent.OLDER_FILE
@@ -111,7 +111,7 @@ def _continues_backup(earlier: Record, later: Record) -> bool:
     """Return whether the history of `later` got the sequence of `earlier` from another run of the author."""
     for resumed_from, resumed_at in later.attrs.runs:
         if resumed_from < earlier.sequence <= later.sequence:
-            return resumed_at not in (0, earlier.attrs.resumed_at)  # Before 0.5.0, runs have no time.
+            return resumed_at not in (0, earlier.attrs.resumed_at)  # 0: the run has no time.
     return False
 
 
@@ -152,7 +152,7 @@ NO_DELETION: Final = Deletion(0, 0)
 
 
 def deleted_between(earlier: Record, later: Record) -> int:
-    """Return how many finished games the author saw deleted. Authors before 0.6.0 report none."""
+    """Return how many finished games the author saw deleted."""
     if earlier.root == later.root or earlier.sequence >= later.sequence:
         return 0
     if _is_counted_anew(earlier, later):
@@ -161,7 +161,7 @@ def deleted_between(earlier: Record, later: Record) -> int:
 
 
 def _is_counted_anew(earlier: Record, later: Record) -> bool:
-    """Return whether the author has lost its count between the two, as when it goes back to 0.5.0."""
+    """Return whether the author has lost its count between the two."""
     before, after = earlier.attrs, later.attrs
     if after.deleted_games == before.deleted_games:
         return after.deleted_since != before.deleted_since

@@ -1,6 +1,6 @@
 """Extracts: small databases with the rows of a predecessor that its successor lacks.
 
-A holder publishes an extract as games of its own, so repair, drains, the bucket and older releases treat it
+A holder publishes an extract as games of its own, so repair, drains and the bucket treat it
 like any other database. Its name begins with that of its source, which keeps it under the same read rights,
 and does not end in `.db`. `protocol/replicas/deleted_games/extraction.py` decides when one is made.
 """

@@ -19,7 +19,7 @@ _HASH_BYTES: Final = 2
 _MAX_PARTS: Final = 48
 BULK: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
 _MAX_COUNTED: Final = 16  # files of one pattern; more would crowd the other parts out of a record
-_NO_PART: Final = bytes(_HASH_BYTES)  # With this hash, 0.6.0 marks a folder that has files of ranks.
+_NO_PART: Final = bytes(_HASH_BYTES)  # With this hash, old records mark a folder that has files of ranks.
 _NOT_FOR_PROGRAMS: Final = (".log", ".md", ".png", ".jpg", ".gif", ".mp4")
 _TEXT: Final = (".json", ".jsonl", ".txt", ".yaml", ".yml", ".csv")
 _QUIET_NS: Final = 5 * 10**9
@@ -82,7 +82,7 @@ def lacks_parts(parts: bytes, of: bytes) -> bool:
 def is_thinner(new: Record, old: Record) -> bool:
     """Return whether `new` lacks files of `old`, and so must not end it."""
     if old.is_folder and bool(new.attrs.parts) != bool(old.attrs.parts):
-        return new.size < BULK * old.size  # A command or an older release has published one of them.
+        return new.size < BULK * old.size  # as when a command has published one of them
     return lacks_parts(new.attrs.parts, of=old.attrs.parts)
 
 

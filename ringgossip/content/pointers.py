@@ -1,7 +1,7 @@
 """Pointers: small files, such as `latest`, that are valid only beside one version of another artifact.
 
 A pointer's metadata names that target by kind, name and the start of its root. It names no author, so it also
-fits the same content under another author or sequence. To an older peer a pointer is an ordinary artifact.
+fits the same content under another author or sequence.
 """
 
 from collections.abc import Mapping

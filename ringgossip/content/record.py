@@ -59,7 +59,7 @@ MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
 JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON Lines
-# Databases mark their epoch with the same key, because 0.3.0 keeps the predecessor whenever it changes.
+# Databases mark their epoch with the same key.
 EPOCH: Final = JSONL_EPOCH
 FILE_EPOCH: Final = "file_epoch"  # The same for the kind `files`, whose predecessors are not kept.
 FROM_RULE: Final = 1
@@ -272,7 +272,7 @@ def _is_in_range(value: Any) -> bool:
 
 
 def _attrs(fields: tuple[Any, ...]) -> VersionAttributes:
-    """Read a body's attributes. Malformed ones are ignored: older peers admit the record, so we must too."""
+    """Read a body's attributes. Malformed ones are ignored, since the record may be stored already."""
     if len(fields) <= _ATTRS or type(fields[_ATTRS]) is not tuple:
         return NO_ATTRS
     values = fields[_ATTRS][: len(NO_ATTRS)]
@@ -465,7 +465,7 @@ def is_jsonl_metadata(kind: str, metadata: Mapping[str, Scalar]) -> bool:
 
 
 def is_jsonl_name(kind: str, name: str) -> bool:
-    """Return whether a name announces JSON Lines. Peers of 0.6.0 go by that, and not by the content."""
+    """Return whether a name announces JSON Lines."""
     return kind == "games" and name.lower().endswith((".jsonl", ".ndjson"))
 
 

@@ -12,8 +12,8 @@ and the rest of the room goes to the largest files, which arrive last. Following
     partners = for each: 4 bytes of its root, its name in UTF-8, a slash
 
 The name of a file in the record's own folder is only its last component. Any other name is written whole,
-with a backslash before it and in place of each slash. No name contains one, so 0.6.0 ignores such a partner.
-An empty file is named like that too, because 0.6.0 cannot receive it, and would wait for it.
+with a backslash before it and in place of each slash. No name contains one. An empty file is named like
+that too.
 """
 
 import re

@@ -4,7 +4,7 @@ Records and certificates are grouped into sets, each with its own Merkle digest.
 every member has. The other sets are compared one by one (`added_root`), so that members with different kinds
 agree on the sets they share. These are: kinds added later; the certificates and built-in kinds of token nodes
 (`JOINED`); the folders of each kind (`folders_of`); and games in JSON Lines (`JSONL_GAMES`, `NDJSON_GAMES`).
-Only the first need to be apart, but peers of 0.6.0 and the stored archive expect this split.
+Only the first need to be apart, but the stored archive expects this split.
 """
 
 from typing import Final

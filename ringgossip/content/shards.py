@@ -2,7 +2,7 @@
 
 Shards of two saves load together without any error, and their index usually has the same bytes in both. So
 where a mirror publishes them as single names, the metadata of the index says which contents make one save.
-That gives the index a version for each save, to which `rollback` can go. 0.6.0 states nothing else of them.
+That gives the index a version for each save, to which `rollback` can go.
 """
 
 import re
@@ -20,7 +20,6 @@ _SHARD: Final = re.compile(r"(?P<stem>.+)-\d{5}-of-00(?P<count>\d{3})\.(?P<forma
 _SAVE: Final = re.compile(r"(\d{1,3}) ([0-9a-f]{24})", re.ASCII)
 _LABEL: Final = "shards_of_save"
 _MAX_COMBINATIONS: Final = 64
-_NO_ROOT: Final = bytes(32)
 
 
 class Save(NamedTuple):
@@ -70,22 +69,6 @@ def shard_names(index: str, count: int) -> list[str]:
     """Return the names of an index's shards."""
     stem, _, suffix = index.removesuffix(".index.json").rpartition(".")
     return [f"{stem}-{number:05}-of-{count:05}.{suffix}" for number in range(1, count + 1)]
-
-
-def partners_by_index(record: Record, versions: Callable[[str], list[Record]]) -> dict[str, bytes]:
-    """Turn what 0.6.0 states of a shard or an index into partners. `versions` are those of its author."""
-    name = index_of(record.name) or record.name
-    indexes = [index for index in versions(name) if save_of(index) is not None and not index.attrs.partners]
-    if not indexes or indexes[0] != versions(name)[0]:
-        return {}
-    for index in [record] if name == record.name else indexes:
-        save = [*(shards := shards_of(index, versions)), index]
-        if shards and record in save:
-            return {file.name: file.root for file in save if file != record}
-    # Part of its save is unknown. No version has this root, so only a later save will do.
-    label = save_of(record if name == record.name else indexes[0])
-    names = [] if label is None else [name, *shard_names(name, label.shards)]
-    return {other: _NO_ROOT for other in names if other != record.name}
 
 
 def shards_of(index: Record, versions: Callable[[str], Iterable[Record]]) -> list[Record]:

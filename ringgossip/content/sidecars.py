@@ -2,8 +2,7 @@
 
 The bundle of `NAME` is the artifact `NAME.sidecars` of the same kind and author. It has the file's metadata,
 and under `sidecars_of` the start of the file's root, so it applies to exactly one content. Its content is an
-uncompressed zip archive with one member per suffix, which passes the checks of `models` and `npz` in every
-release: older peers replicate it like any other artifact.
+uncompressed zip archive with one member per suffix, which passes the checks of `models` and `npz`.
 
 A sidecar never appears under its own name in `replicas/`, where nothing could keep it in step with its file.
 The exception is a checksum file that a mirror finds by itself: it is also an artifact of its own, so that
@@ -26,8 +25,7 @@ MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memor
 CHECKSUMS: Final = (".md5", ".sha1", ".sha256", ".sha512")
 
 _OF: Final = "sidecars_of"
-# Follows the root if the sidecars are artifacts too. Peers up to 0.5.0 then apply the bundle to no file:
-# they would report a conflict between the two, for ever.
+# Follows the root if the sidecars are artifacts too.
 _ALSO_LISTED: Final = " listed"
 _SUFFIX: Final = re.compile(SIDECAR_SUFFIX)
 

@@ -232,7 +232,7 @@ def run_peer(
     _raise_stop_reason(attachment)
 
 
-run_in_thread = run_peer  # the name in 0.1.0, when the peer did run in a thread
+run_in_thread = run_peer  # The manual shows this name too.
 
 
 def _locate(config: PeerConfig | str | Path | None, join: str | None) -> tuple[PeerConfig | Path | None, str]:

@@ -70,7 +70,7 @@ def _as_count(name: str) -> Any:
 
 
 class Nodes(tuple[str, ...]):
-    """Names of nodes, as 0.2.0 returned them. With a number it acts as their count, as the daemon's did."""
+    """Names of nodes. With a number it acts as their count, as the daemon's did."""
 
     __slots__ = ()
     __eq__, __ne__ = _as_count("__eq__"), _as_count("__ne__")

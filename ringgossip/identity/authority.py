@@ -428,7 +428,7 @@ def certificate_builder(
 
 
 def _with_rights(builder: x509.CertificateBuilder, may: Rights, reads: Rights) -> x509.CertificateBuilder:
-    """Add the rights as non-critical extensions, so that older releases still accept the certificate."""
+    """Add the rights as non-critical extensions, which TLS libraries ignore."""
     for oid, rights in ((RIGHTS, may), (READ_RIGHTS, reads)):
         if rights is not None:
             builder = builder.add_extension(

@@ -56,7 +56,7 @@ class Contents:
         return not query.unlisted(record) and not query.is_unlisted(record.key)
 
     def published_at(self, record: Record) -> int:
-        """Return when a version was published, in Unix seconds; for older releases, our copy's mtime."""
+        """Return when a version was published, in Unix seconds; if it has no time, our copy's mtime."""
         if record.attrs.published_at:
             return record.attrs.published_at // 1000
         signature = None if record.is_folder else self._engine.store.signature_of(record)

@@ -119,7 +119,7 @@ def _check_folder(
     is_saved_anew = all(state.st_mtime_ns > before.attrs.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, size, before):
         raise _truncated(top, expected, f"lacks files that version {before.sequence} had")
-    # A version from 0.5.0 has no parts, so only its size shows what is missing.
+    # If a version has no parts, only its size shows what is missing.
     is_comparable = parts and not before.attrs.parts and not expected.is_next_run
     if is_saved_anew and is_comparable and not has_data.get(expected.last_file):
         listing = Listing((Entry(path, state.st_size) for path, state in files.items()), before.chunk_size)

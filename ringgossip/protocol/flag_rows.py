@@ -10,7 +10,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     the index's cluster      "", "", ""                                authority       6 bytes of its key
     overwritten model        "", "", a hash of name and root in hex    replaced        its rank by age
     token extension          "", "", the order in hex                  extension       1
-    remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
+    remembered member        `MemberRow.kind`, id in hex, addresses    member          day last seen
     pending offer            the artifact                              for NODE        sequence * 8 + priority
     removed version          the artifact                              had SEQUENCE    the reason
     version to hand over     the artifact                              unsent SEQUENCE the sequence
@@ -19,8 +19,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     version in the trash     the artifact                              trash SEQUENCE  when it ended, Unix ms
     failed disk writes       the artifact                              tries           their count
 
-Requests, pins and evictions are in `policy/persisted_flags.py`. Rows with the flags `can sni` and `stopped`
-are from releases up to 0.6.0, and are ignored.
+Requests, pins and evictions are in `policy/persisted_flags.py`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -180,7 +179,7 @@ def store_offer(node: str, key: ArtifactKey, sequence: int, priority: int = 0) -
 def removed_versions(rows: FlagRows) -> dict[ArtifactKey, dict[str, int]]:
     """Return the earlier versions that this node held and removed: artifact -> version -> reason.
 
-    A version is `SEQUENCE HASH`, or only the sequence if an older release wrote the row.
+    A version is `SEQUENCE HASH`, or only the sequence, which stands for any version with it.
     """
     found: dict[ArtifactKey, dict[str, int]] = {}
     for key, flag, reason in rows:

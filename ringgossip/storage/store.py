@@ -187,7 +187,6 @@ class Store:
         self.discard = unsigned.discard
         self.disclose = self._holdings.undisclosed.discard
         self.temporary_path = self._publishing.temporary_path
-        self.is_misnamed = self._publishing.is_misnamed
         self.has_lines = self._publishing.has_lines
         self.take_over = self._publishing.take_over
         self.reserve = self._receiving.reserve

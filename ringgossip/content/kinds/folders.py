@@ -1,7 +1,7 @@
 """Check a folder: run its kind's checks on each file, and make sure that no shard is missing.
 
 Zip archives are checked whatever their names. Other files, such as configs and vocabularies, are accepted
-unchecked. Checks that older releases skip on publication are also skipped after download.
+unchecked. Checks that a published folder may never have had are skipped after download.
 """
 
 import json

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from ringgossip.config.settings import DeliverRule
-from ringgossip.content.checkpoints import last_file
+from ringgossip.content.old_records import is_unmarked_link
 from ringgossip.content.pointers import IS_SYMLINK
 from ringgossip.content.record import Record
 from ringgossip.content.shards import index_of
@@ -50,20 +50,4 @@ def stays_a_link(query: Queries, record: Record, rule: DeliverRule) -> bool:
         return False
     if any(limit.kind == record.kind for limit in query.rule_settings().keep):
         return False  # `keep:` may evict the replica, and the link would dangle.
-    return record.is_folder and (IS_SYMLINK in record.metadata or _is_unmarked_link(query, record))
-
-
-def _is_unmarked_link(query: Queries, record: Record) -> bool:
-    """Guess whether a folder was a symlink on an author with 0.5.0, which does not set `IS_SYMLINK`.
-
-    `last/` was one if a folder with a checkpoint's name, such as `checkpoint-500/`, has the same content
-    and mtime. `last_file` returns None for any folder without such a name.
-    """
-    is_from_later_release = record.attrs.parts or record.attrs.undoable
-    if is_from_later_release or last_file(record.name) is not None:
-        return False
-    twins = (other for other in query.listed(record.kind) if other.root == record.root)
-    return any(
-        twin.attrs.modified_ns == record.attrs.modified_ns and last_file(twin.name) is not None
-        for twin in twins
-    )
+    return record.is_folder and (IS_SYMLINK in record.metadata or is_unmarked_link(record, query.listed))

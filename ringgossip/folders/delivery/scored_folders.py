@@ -1,8 +1,7 @@
 """Apply `match:` to the files inside a folder that is named after its score.
 
-A trainer saves `best-0.9/model.pt`, and a reader's `deliver:` rule has `match: "*.pt"`. Until 0.5.0 that file
-was sent on its own, and the rule matched it. Now `best-0.9/` is sent as one artifact, whose name does not
-match, but the rule must still deliver it.
+A trainer saves `best-0.9/model.pt`, and a reader's `deliver:` rule has `match: "*.pt"`. `best-0.9/` is sent
+as one artifact, whose name does not match, but the rule must still deliver it.
 
 Only the download shows which files a folder has. Until then the folder is undecided: no rule applies to it
 yet, but the files that were saved together with it wait for it.

@@ -96,7 +96,7 @@ class SidecarDeliveries:
         after = self._folder.entry(slot)
         if slot.kind != "models" or before is None or after is None or after == before:
             return
-        # The model was replaced, which removed its old sidecar. An author with 0.5.0 sends the new checksum
+        # The model was replaced, which removed its old sidecar. The new checksum may exist
         # only as an artifact, in no bundle, so the checksum's own slot must deliver it.
         for suffix in CHECKSUMS:
             checksum = self._query.record(after.key._replace(name=slot.name + suffix))

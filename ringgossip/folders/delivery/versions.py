@@ -18,10 +18,10 @@ from collections.abc import Callable
 from functools import cached_property
 from itertools import filterfalse
 
+from ringgossip.content.old_records import is_shard_without_partners, partners_by_index
 from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Partners, WholeSaves, is_committed, partners_of
-from ringgossip.content.shards import index_of, partners_by_index
 from ringgossip.folders.delivery.folder import FolderInterface
 from ringgossip.folders.delivery.steps import FolderSteps, Obstacle
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -90,14 +90,7 @@ class FolderVersions:
             # `step-5/rank0.pt` may have been sent together with `step-6/rank0.pt`, and so name it. Ignore
             # partners outside `step-5/`, because the other machines may never complete `step-6/`.
             return {name: root for name, root in partners_of(record).items() if name.startswith(step.folder)}
-        # An author with 0.6.0 names no partners for a sharded model: the index says which shards fit.
-        must_consult_index = (
-            not record.attrs.partners
-            and not record.withdrawn
-            and index_of(record.name) is not None  # It is a shard or an index.
-            and not is_rollback(record)
-        )
-        if must_consult_index:
+        if is_shard_without_partners(record) and not is_rollback(record):
             return partners_by_index(record, self._by_this_author)
         return partners_of(record)
 

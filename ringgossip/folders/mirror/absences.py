@@ -97,7 +97,7 @@ class Absences:
             self.known[record.name] = None
             self._not_found_yet.add(record.name)
             if not is_mirrored(record):
-                # The file may be missing because it was offloaded: until 0.4.0, records did not show that.
+                # The file may be missing because it was offloaded, which such a record does not show.
                 self.unseen.add(record.name)
 
     def scanned(

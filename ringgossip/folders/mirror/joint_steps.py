@@ -21,7 +21,7 @@ def must_merge(ours: Record, theirs: Record, counting: Record | None) -> bool:
     Of the folder's versions `ours` and `theirs`, readers get only the latest, `counting`. So if this returns
     True, the caller withdraws `ours` and publishes its files singly.
     """
-    # `file_names` has hashes of the names inside a folder. Records from before 0.7.0 lack it.
+    # `file_names` has hashes of the names inside a folder. Old records lack it.
     if not (ours.attrs.file_names and theirs.attrs.file_names):
         return False
     if abs(ours.attrs.saved_at - theirs.attrs.saved_at) > SAME_STEP:

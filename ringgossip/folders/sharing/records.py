@@ -177,7 +177,7 @@ class ShareRecords:
     def lone_metadata(self) -> dict[str, Record]:
         """Return, by folder, our `.metadata` files beside which nothing is listed.
 
-        Release 0.5.0 published that file of a distributed checkpoint, and refused its shards. The caller lets
+        An old record may have that file of a distributed checkpoint, without its shards. The caller lets
         these records expire, so that each folder can be published as one version.
         """
         pieces = self._count_pieces() if self._share.mirrors_models else Counter()
@@ -336,7 +336,7 @@ class ShareRecords:
         """Return the `undated` files that were modified after our first publication from this folder.
 
         A peer was watching the folder by then, so their mtimes can be trusted. An extended attribute of the
-        folder normally says since when it is watched, but release 0.5.0 did not set it.
+        folder normally says since when it is watched, but it may be missing.
         """
         ours = filter(None, map(self.listed, sources.keys() & found.keys() if self.undated else ()))
         since = min((record.attrs.published_at for record in ours), default=0) * _NS_PER_MS

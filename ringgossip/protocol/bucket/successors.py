@@ -4,7 +4,7 @@ Members may have the newer checkpoints of a series, or a file's new name, long b
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
 
 A mirror's tombstone states what replaces it, and the bucket must have that save whole, with the parts of
-other machines (`content/steps.py`). The tombstones of 0.6.0 and of `newest` rules state nothing. They wait
+other machines (`content/steps.py`). Old tombstones and those of `newest` rules state nothing. They wait
 for a later name of their series, and for every other file that may be a part of the successor.
 
 Likewise a pointer must not get there before its target.
@@ -124,7 +124,7 @@ class Successors:
         return [] if newest is None or self._catalog.unlisted(newest) else [newest]
 
     def _awaits_possible_successors(self, ended: Record) -> bool:
-        """A mirror of 0.6.0 may have replaced a name by any listed file, of any machine of its job."""
+        """A tombstone without partners may stand for any listed file, of any machine of its job."""
         if _is_rotated(ended):
             possible = self._group(_MIRRORED, with_tombstones=False)
         else:

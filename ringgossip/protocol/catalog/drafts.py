@@ -163,7 +163,7 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
 
 
 def has_earlier_epoch(record: Record) -> bool:
-    """Return whether `with_epoch` has marked a version. Before 0.6.0, most JSON Lines got no such mark."""
+    """Return whether `with_epoch` has marked a version. Old records of JSON Lines may lack it."""
     return "+" in str(record.metadata[EPOCH]) if record.is_jsonl else EPOCH in record.metadata
 
 
@@ -176,7 +176,7 @@ def is_leftover(attrs: VersionAttributes, current: Record) -> bool:
         return True  # Its time is in the future, and so says nothing about its age.
     if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
         return attrs.modified_ns <= min(theirs.modified_ns, 10**6 * theirs.published_at)
-    # Records from older releases have no publication time. Keep their version current: that does less harm,
+    # Old records have no publication time. Keep their version current: that does less harm,
     # because the next change to our file replaces it anyway.
     return not theirs.published_at or attrs.modified_ns // 10**6 < theirs.published_at
 

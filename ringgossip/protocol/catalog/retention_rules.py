@@ -20,6 +20,7 @@ from ringgossip.content.counted import checkpoint_in, checkpoint_of
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.markers import is_marker
 from ringgossip.content.named_paths import named_path
+from ringgossip.content.old_records import is_lifetime_from_rule
 from ringgossip.content.order import Position, mirror_series, numbers, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
@@ -108,14 +109,14 @@ class RetentionRules:
         return attrs._replace(pinned=attrs.pinned or self._flags.is_pinned(key))
 
     def _is_from_rule(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
-        """Return whether a lifetime came from a rule. Records before 0.5.0 do not say, so compare it."""
-        if attrs.lifetime_from or not attrs.lifetime:
-            return attrs.lifetime_from == FROM_RULE
-        terms = (key.kind, attrs.lifetime)
-        rules = (rule for rule in self._first_rules if (rule.kind, rule.seconds) == terms)
-        return subject_of(key.name) == key.name and any(
-            fits(key.name.removesuffix("/"), rule.match) for rule in rules
-        )
+        """Return whether a lifetime came from a rule."""
+
+        def has_rule_with(seconds: int) -> bool:
+            rules = (rule for rule in self._first_rules if (rule.kind, rule.seconds) == (key.kind, seconds))
+            is_sidecar = subject_of(key.name) != key.name
+            return not is_sidecar and any(fits(key.name.removesuffix("/"), rule.match) for rule in rules)
+
+        return is_lifetime_from_rule(attrs, has_rule_with)
 
     def _allows_undo(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether this is a model for which the user has not asked for exactly one version."""

@@ -33,7 +33,7 @@ def name_ledger(folder: Path, data: Path) -> bool:
 def adopt(folder: Path, data: Path, ledger: Ledger, retired: Iterable[Mapping[str, DeliveredPath]]) -> bool:
     """Fill an empty ledger from one that this folder had before, or else from the labels of its files.
 
-    Return whether the folder may have deliveries without labels: 0.5.0 named its ledger, but set none.
+    Return whether the folder may have deliveries without labels: it names a ledger, but has no label.
     """
     named = _named_ledger(folder)
     may_lack_labels = False

@@ -163,10 +163,6 @@ class Publishing:
         # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
         return rules.live and not self._rows.known(rules, path, found.pack())
 
-    def is_misnamed(self, path: Path, name: str) -> bool:
-        """Return whether a file of games has another format than its name announces."""
-        return self.has_lines(path, name) != is_jsonl_name("games", name)
-
     def has_lines(self, path: Path, name: str) -> bool:
         """Return whether a file of games would be published as JSON Lines."""
         return self._is_lines(KINDS["games"], path, name)

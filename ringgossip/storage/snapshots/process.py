@@ -128,7 +128,7 @@ class _Examiner:
             follow_renamed_columns(database, self._file, earlier)
             self.recreated = is_recreated(database, self._file, earlier, continuity)
             self._emptied = emptied_games(database, earlier)
-            # Up to 0.5.0, a version has only its sample to compare with.
+            # A version without a roster has only its sample to compare with.
             self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
             self._deleted_rows = deleted_rows(database, earlier, sample, self._sequence, continuity, count)
         add_census(sample, count)

@@ -2,15 +2,9 @@
 
 from pathlib import Path
 
-import pytest
-
-from ringgossip.content import chunks
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.floats import versions
 from tests.helpers.waiting import until
-
-if not chunks.can_compress():
-    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
 
 SIZE = 4 * 2**20 + 5003
 SLOW = {"bandwidth": {"send_bytes_per_second": "40 MB/s"}}

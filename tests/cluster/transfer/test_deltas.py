@@ -9,13 +9,9 @@ from pathlib import Path
 import numpy
 import pytest
 
-from ringgossip.content import chunks
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.games import add_games, create_games_db
 from tests.helpers.waiting import until
-
-if not chunks.can_compress():
-    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
 
 MIB = 2**20
 

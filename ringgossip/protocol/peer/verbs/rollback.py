@@ -260,7 +260,7 @@ def _find_save(m: Machines, target: Record, deadline: float) -> Task[list[Record
 
 
 def _require_shards_rolled_back(m: Machines, index: Record) -> None:
-    """Refuse an index that names no save, like those of 0.5.0, if the user would get the current weights."""
+    """Refuse an index that names no save, if the user would get the current weights."""
     current = m.catalog.latest(index.kind, index.name)
     if current is None:
         return
@@ -361,7 +361,7 @@ def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: floa
 
 
 def _roll_back_checksum(m: Machines, ticket: int, slot: Slot, bundle: Record, deadline: float) -> Task[None]:
-    """Republish a bundled checksum file under its own name, which is all that peers up to 0.5.0 deliver."""
+    """Republish a bundled checksum file under its own name, for readers that take only that."""
     current = m.catalog.latest(slot.kind, slot.name)
     if current is None:
         return

@@ -283,7 +283,7 @@ class UndoCopies:
     def _saved_with(self, newest: Record, files: list[Record]) -> list[Record]:
         """Return those of `files` that belong to the save of `newest`."""
         if not newest.attrs.partners:
-            # Release 0.6.0 names no partners of new files, so compare the files' times.
+            # Without partners, compare the files' times.
             earliest = _series_time(newest) - _SAVED_TOGETHER
             return [record for record in files if _series_time(record) >= earliest]
         names_in_save = self._context.placement.save_of(newest).files

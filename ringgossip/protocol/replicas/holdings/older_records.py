@@ -38,8 +38,8 @@ class OlderRecords:
         # Records of older versions per artifact, with the least recently changed artifact first.
         self._cache: dict[ArtifactKey, list[Record]] = {}
         self._cache_size = 0  # the number of records in `_cache`
-        # Sequence of the last withdrawal that we saw per artifact. Authors on older releases do not include
-        # it in their later records.
+        # Sequence of the last withdrawal that we saw per artifact. Old records that follow it do
+        # not state it.
         self._withdrawal_sequences: dict[ArtifactKey, int] = {}
 
     def known_records(self, key: ArtifactKey) -> dict[bytes, Record]:
@@ -103,7 +103,7 @@ class OlderRecords:
             return
         self._drop_from_cache(key)
         stated_by_author = successor.attrs.since  # the sequence at which the name last ended
-        if stated_by_author < withdrawal.sequence:  # The author runs an older release.
+        if stated_by_author < withdrawal.sequence:
             put_newest(self._withdrawal_sequences, key, withdrawal.sequence, MAX_CACHED)
 
     def add(self, record: Record) -> None:

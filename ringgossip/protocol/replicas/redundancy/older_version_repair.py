@@ -490,7 +490,7 @@ class OlderVersionRepair:
         reason = reasons.get(_removal_key(record))
         if reason:
             return reason
-        return reasons.get(str(record.sequence))  # Older releases stored no hash.
+        return reasons.get(str(record.sequence))  # A row without a hash fits any version.
 
     def has_data_of(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""

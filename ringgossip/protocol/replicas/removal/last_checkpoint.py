@@ -18,6 +18,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ringgossip.content.markers import is_marker, is_marker_for_data
+from ringgossip.content.old_records import may_await_successors
 from ringgossip.content.order import is_mirrored, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
@@ -178,21 +179,9 @@ class LastCheckpoints:
         return None
 
     def _may_await_successors(self, record: Record, newest: Record) -> bool:
-        """Return whether we may still be downloading the checkpoint that replaces `record`'s deleted folder.
-
-        An author on release 0.6.0 names no successors in its withdrawal, `newest`. It only says that a whole
-        folder was deleted: `attrs.folder_length` is then the length of that folder's path, and otherwise 0.
-        So we wait while we download any other file that the author published before the withdrawal.
-        """
-        was_folder_deleted = newest.attrs.folder_length != 0
-        if not was_folder_deleted:
-            return False
-        for arriving, _ in self._inventory.partial.values():
-            if arriving.origin != record.origin or arriving == record:
-                continue
-            if arriving.attrs.published_at < newest.attrs.published_at:
-                return True
-        return False
+        """Return whether we may still be downloading what replaces `record`'s deleted folder."""
+        arriving = (other for other, _ in self._inventory.partial.values())
+        return may_await_successors(record, newest, arriving)
 
     def _whole_saves(self, like: ArtifactKey) -> WholeSaves:
         """Return a `WholeSaves` that finds complete saves among our copies of `like`'s kind and author."""
@@ -281,8 +270,8 @@ def _top_folder(record: Record) -> str:
 def _is_later_save(old: Record, other: Record) -> bool:
     """Return whether `other` is a later mirrored checkpoint of the same author, with all parts of `old`.
 
-    If an author on release 0.6.0 sees no obvious successor for a deleted file, it puts the withdrawal in a
-    separate series, and does not say what replaces the file. So we accept a checkpoint of any series.
+    A withdrawal may be in a series of its own, and not say what replaces the file.
+    So we accept a checkpoint of any series.
     """
     if other.kind != old.kind or other.origin != old.origin:
         return False
