@@ -27,15 +27,19 @@ def games_of(machine):
 async def test_later_trainer_gets_the_games_once(start, player, first, second):
     await second.stop(cleanly=True)
     with closing(sqlite3.connect(player.work / "games/selfplay.db")) as database:
-        database.executescript("CREATE TABLE games (game_id); INSERT INTO games VALUES (1), (2), (3)")
+        database.executescript(
+            "CREATE TABLE games (game_id); INSERT INTO games VALUES (1), (2), (randomblob(900000))"
+        )
     await until_async(lambda: games_of(first) == [3])
     assert (await player.peer.drain()).complete
     await player.stop(cleanly=True)
     with closing(sqlite3.connect(first.work / "games/player/selfplay.db")) as database:
         database.execute("CREATE INDEX by_id ON games (game_id)")
+    await trio.sleep(120)
     await start(second)
     await until_async(lambda: games_of(second) == [3])
     await until_quiet()
+    assert (second.work / "games/first/player/selfplay.db").exists()
     assert games_of(first) == [3] and "artifacts_lost" not in problems(second)
 
     await start(player)
