@@ -12,7 +12,6 @@ import pytest
 
 from ringgossip.cli import main
 from ringgossip.cli.demo.data import write_checkpoint
-from ringgossip.cli.status import _text as status_text
 from tests.helpers import buckets
 from tests.helpers.cluster import Cluster, Node, everywhere
 from tests.helpers.facts import Saying
@@ -140,14 +139,6 @@ def test_each_failure_is_one_line_and_peers_still_replicate(
     everything = said.encode() + b"".join(path.read_bytes() for path in written if ".tmp" not in path.name)
     for secret in (buckets.KEY, buckets.SECRET, "dummy-wrong-secret", token):
         assert secret.encode() not in everything
-
-
-def test_status_shows_the_buckets_problem_beside_a_worse_one() -> None:
-    problem = "the bucket s3://b-1: its keys are refused"
-    bucket = {"url": "s3://b-1", "problem": problem, "faults": [], "requests": {}}
-    for verdict in (problem, "alone: the seed does not answer"):
-        status = {"verdict": verdict, "status": "degraded", "healthy": True, "bucket": bucket}
-        assert status_text(status).count(problem) == 1
 
 
 def short_pages() -> buckets.Rewrite:

@@ -6,7 +6,6 @@ import sqlite3
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -175,7 +174,9 @@ def test_stop_that_covers_only_its_own_data_is_found(monkeypatch: pytest.MonkeyP
 
 def test_absence_that_is_counted_too_long_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = GoneNodes.nodes
-    monkeypatch.setattr(GoneNodes, "nodes", lambda gone: [replace(node, seconds=1e6) for node in nodes(gone)])
+    monkeypatch.setattr(
+        GoneNodes, "nodes", lambda gone: [node.read(node | {"seconds": 1e6}) for node in nodes(gone)]
+    )
     assert_found("retired too early", "gone_players_are_retired")
 
 

@@ -382,7 +382,7 @@ BUGS = [
     Bug(last_word_wins, ("monotone_incarnations", "no_resurrection"), "plain"),
     Bug(the_dead_come_back, ("no_resurrection",), "gone"),
     Bug(news_for_ever, ("quiet",), "plain"),
-    Bug(no_time_to_refute, ("no_false_death",), "lossy", 1),
+    Bug(no_time_to_refute, ("no_false_death",), "lossy", 2),
 ]
 
 
