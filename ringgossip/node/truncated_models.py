@@ -139,7 +139,7 @@ def _read(path: Path) -> _Contents:
     with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
         if size == 0:
             return _Contents(has_data=False, is_empty=True)  # Its predecessor decides.
-        return _Contents(not _is_blank(file, size), judge(file, size, path.suffix).flaw)
+        return _Contents(not _is_blank(file, size), judge(file, size, path.name).flaw)
     return _Contents()
 
 

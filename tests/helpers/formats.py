@@ -111,6 +111,7 @@ WRITERS: dict[str, Callable[[Path], object]] = {
     "metadata.safetensors": lambda path: write_safetensors(path, metadata={"format": "pt"}),
     "model.pt": write_torch,
     "legacy.pt": lambda path: write_torch(path, _use_new_zipfile_serialization=False),
+    "legacy-4.pt": lambda path: write_torch(path, _use_new_zipfile_serialization=False, pickle_protocol=4),
     "model.h5": write_hdf5,
     "latest.h5": lambda path: write_hdf5(path, libver="latest"),
     "array.npy": lambda path: np.save(path, WEIGHTS),

@@ -20,6 +20,7 @@ _ONNX_MESSAGES: Final = (2, 3, 4, 6, 7, 8, 14, 20, 25, 26)
 _ONNX_GRAPH: Final = 7
 _MAX_ONNX_FIELDS: Final = 100_000
 _TAR_BLOCK: Final = 512
+_FLUSH_MARK: Final = b"\0\0\xff\xff"  # the empty block of zlib's Z_SYNC_FLUSH
 _GZIP_WBITS: Final = 31
 _STEP_BYTES: Final = 1 << 16
 _DEFLATED_STEP_BYTES: Final = 1 << 14  # It may inflate a thousandfold.
@@ -99,6 +100,9 @@ def check_gzip(file: BinaryIO, size: int) -> Verdict:
     """Only inflating a member shows where it ends. Each `gzip.open` to append adds one."""
     if size > MAX_READ_BYTES:
         return Verdict.UNKNOWN
+    if _tail(file, size, len(_FLUSH_MARK)) == _FLUSH_MARK:
+        return Verdict.UNKNOWN  # A log that its writer has flushed, and keeps open.
+    file.seek(0)
     inflater = isal_zlib.decompressobj(_GZIP_WBITS)
     inflated = 0
     while data := inflater.unused_data or file.read(_DEFLATED_STEP_BYTES):

@@ -61,7 +61,9 @@ FORMATS: Final = (
     ),
     Format("HDF5 file", end_markers.check_hdf5, rb"\x89HDF\r\n\x1a\n", (".h5", ".hdf5")),
     Format(
-        "torch file", torch_files.check_legacy, rb"\x80\x02\x8a\x0a\x6c\xfc\x9c\x46\xf9\x20\x6a\xa8\x50\x19"
+        "torch file",
+        torch_files.check_legacy,
+        rb"\x80[\x02-\x05](\x95.{8})?\x8a\x0a\x6c\xfc\x9c\x46\xf9\x20\x6a\xa8\x50\x19",
     ),
     Format(
         "pickle",
@@ -88,6 +90,11 @@ FORMATS: Final = (
 
 # A writer that is killed before its first flush leaves an empty file. An empty `.json` may be a report.
 _NEVER_EMPTY: Final = {suffix for row in FORMATS if row.signature for suffix in row.suffixes}
+_SUFFIXES: Final = {suffix for row in FORMATS for suffix in row.suffixes}
+# `split` cuts `train.tar` into `train.tar.aa` and so on. The first part is finished, and looks truncated.
+_FIRST_PART: Final = re.compile(
+    rf"({'|'.join(map(re.escape, sorted(_SUFFIXES)))})[._-]((part|split)[._-]?(a+|0*[01])|aa+|00+|00+1)\Z"
+)
 _SIGNATURES: Final = {
     signature: re.compile(signature, re.DOTALL)
     for row in FORMATS
@@ -113,14 +120,17 @@ def format_of(head: bytes, suffix: str) -> Format | None:
     return None
 
 
-def judge(file: BinaryIO, size: int, suffix: str) -> Judgement:
+def judge(file: BinaryIO, size: int, name: str, *, replaces_content: bool = False) -> Judgement:
     """Return whether a file of `size` bytes is whole. Blocks, and may raise `OSError`.
 
     It reads headers and ends, and no checksums. Only gzip, msgpack and arrays of objects are read through, up
     to 1 GiB.
     """
-    if size == 0 and suffix in _NEVER_EMPTY:
+    suffix = "".join(name.rpartition(".")[1:])
+    if size == 0 and suffix in (_SUFFIXES if replaces_content else _NEVER_EMPTY):
         return Judgement(Verdict.TRUNCATED, "is empty")
+    if _FIRST_PART.search(name):
+        return Judgement(Verdict.UNKNOWN)
     file.seek(0)
     found = format_of(file.read(HEAD_BYTES), suffix)
     if found is None:

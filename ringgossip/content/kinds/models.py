@@ -57,7 +57,7 @@ def inspect_source(path: Path) -> Inspection:
                 return Inspection()
         except ArtifactRefused as refusal:
             raise ArtifactRefused(f"{path} is not a complete checkpoint: {refusal}") from None
-        verdict, flaw = judge(file, size, path.suffix)
+        verdict, flaw = judge(file, size, path.name)
     if verdict is Verdict.WHOLE:
         return Inspection()
     if verdict is Verdict.TRUNCATED:

@@ -70,6 +70,13 @@ def _storages(head: BytesIO) -> Iterator[tuple[str, int]]:
         match opcode.name, recent:
             case "BINPUT" | "LONG_BINPUT", _:
                 memo[argument] = recent[-1]
+            case "MEMOIZE", _:
+                memo[len(memo)] = recent[-1]
+            case "FRAME", _:
+                pass
+            case "STACK_GLOBAL", [*_, module, name]:
+                recent.pop()
+                recent[-1] = f"{module} {name}"
             case "BINGET" | "LONG_BINGET", _:
                 recent.append(memo.get(argument))
             case "BINPERSID", ["storage", str(type_name), str(key), _, int(length), None, None]:

@@ -15,6 +15,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.tally import Tally
 from ringgossip.problems import HEALTHY, THROUGH_ANOTHER_MEMBER, UNHEALTHY, Problem, problem, urgency, verdict
 from ringgossip.protocol.membership.membership import Member
+from ringgossip.protocol.membership.node_metadata import DRAINED
 from ringgossip.protocol.status.explaining import Stall
 from ringgossip.results import Health
 
@@ -201,6 +202,11 @@ def health_of(problems: Iterable[Problem], summary: str, details: dict[str, Any]
 # --- the facts --------------------------------------------------------------------------------
 
 
+def _is_lost(member: Member) -> bool:
+    """A machine that was drained and then switched off was given back on purpose."""
+    return member.state is MemberState.DEAD and DRAINED not in member.facts.abilities
+
+
 class Watch:
     """Collects the `Facts` of one peer."""
 
@@ -224,7 +230,7 @@ class Watch:
             started=engine.started_at,
             interval=engine.config.interval_seconds,
             members_alive=sum(member.state is MemberState.ALIVE for member in members),
-            members_lost=tuple(member.name for member in members if member.state is MemberState.DEAD),
+            members_lost=tuple(member.name for member in members if _is_lost(member)),
             seeds=query.seeds(),
             seeds_from_bucket=engine.config.bucket is not None and not engine.config.seeds,
             refuses_members=bool(query.refused_members()),

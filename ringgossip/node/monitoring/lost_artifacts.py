@@ -1,6 +1,7 @@
 """Report the artifacts whose newest version no living node holds, with the node to start."""
 
 from ringgossip._base.text import names_text
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
 from ringgossip.node.stand_ins import is_stood_in_for
@@ -31,5 +32,12 @@ def lost_artifacts(query: Queries, now: float) -> list[Problem]:
     remedy = f"start {names_text(list(authors), 3)}; `ringgossip artifacts` shows who holds what"
     found = problem("artifacts_lost", text, remedy)
     # A machine that is preempted nearly always takes the last seconds of its growing files with it.
-    is_expected = all(KINDS[key.kind].live and has_older_version(key) for key in keys)
+    is_expected = all(_had_only_grown(query, key) for key in keys)
     return [found._replace(severity=NOTE) if is_expected else found]
+
+
+def _had_only_grown(query: Queries, key: ArtifactKey) -> bool:
+    older, newest = query.fallbacks().get(key), query.record(key)
+    if older is None or newest is None:
+        return False
+    return KINDS[key.kind].live and descent(older, newest) is Descent.CONTINUES

@@ -167,6 +167,9 @@ class Findings:
             and self.is_delivered(top / name)
         ):
             return None  # A link within the folder is a program's, even in the place of a delivery.
+        if matches and name in self._selection.credentials:
+            self.left_out[name] = CREDENTIALS  # also a link that leads out of the folder
+            return None
         found, why = _examine(path, name, top, matches=matches, is_link=is_link)
         if why is not None:
             self.skip(name, why)
@@ -187,8 +190,7 @@ class Findings:
 
     def _why_left_out(self, name: str, path: str, *, is_link: bool) -> str:
         """Return why a file that `match:` selects stays on this machine; empty if it is sent."""
-        target = os.path.relpath(os.path.realpath(path), self.top) if is_link else name
-        if name in self._selection.credentials or (is_link and target in self._selection.credentials):
+        if is_link and os.path.relpath(os.path.realpath(path), self.top) in self._selection.credentials:
             return CREDENTIALS
         if name.endswith(".wal") and first_bytes(path.removesuffix(".wal"), 12)[8:] == b"DUCK":
             return DUCKDB_WAL

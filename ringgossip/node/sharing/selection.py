@@ -47,11 +47,11 @@ TEMPORARY: Final = {
 class Selection:
     """The patterns of one `share:` entry. Paths are relative to its folder, without a trailing slash."""
 
-    def __init__(self, match: Globs, exclude: Iterable[str] = ()) -> None:
+    def __init__(self, match: Globs, exclude: Iterable[str] = (), top: str = "") -> None:
         globs = globs_of(match)
         temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
         self._ignored = Exclusions([*_NOT_THE_USERS, *temporary, *exclude])
-        self.credentials = CredentialNames(globs)
+        self.credentials = CredentialNames(globs, top)
         self._match = re.compile("|".join(map(translate, globs))).match
         self._prefixes = [re.split(r"[*?[]", glob)[0] for glob in globs]
 
@@ -83,12 +83,12 @@ def is_not_the_users(name: str) -> bool:
 
 def selection_of(share: ShareFolder) -> Selection:
     """Return the compiled patterns of a `share:` entry."""
-    return _compiled(share.match, share.exclude)
+    return _compiled(share.match, share.exclude, share.folder.name)
 
 
 @lru_cache(maxsize=256)  # Each scan needs them, and compiling takes longer than scanning a small folder.
-def _compiled(match: Globs, exclude: tuple[str, ...]) -> Selection:
-    return Selection(match, exclude)
+def _compiled(match: Globs, exclude: tuple[str, ...], top: str) -> Selection:
+    return Selection(match, exclude, top)
 
 
 def shared_names(shares: Iterable[ShareFolder], kind: str, file: Path) -> list[str]:

@@ -19,7 +19,7 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Dial, Out
 from ringgossip.protocol.links.connections import distance
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import JOINED
+from ringgossip.protocol.membership.node_metadata import DRAINED, JOINED
 
 MAX_MEMBERS = 64
 MAX_ADDRESSES = 3  # per member
@@ -45,7 +45,7 @@ class _Entry:
     retry_at: float = -NEVER
     untried: list[Address] = field(default_factory=list)  # the rest of this try; the first is being dialled
     failed: bool = False  # a whole try has failed
-    has_left: bool = False  # It said goodbye when we last heard of it.
+    has_left: bool = False  # It said goodbye, or had drained, when we last heard of it.
 
 
 def _worth_remembering(advertised: tuple[Address, ...], before: _Entry | None) -> tuple[Address, ...]:
@@ -170,7 +170,9 @@ class RememberedMembers:
             self._entries[peer] = _Entry(addresses, ephemeral, today, _TRIES_IN_COMPANY)
         for peer, entry in self._entries.items():
             if (member := membership.member(peer)) is not None:
-                entry.has_left = member.state is MemberState.LEFT
+                entry.has_left = member.state is MemberState.LEFT or (
+                    not member.is_live and DRAINED in member.facts.abilities
+                )
 
         def is_gone(entry: _Entry) -> bool:
             # Only a node with company can tell: one that was switched off for a month needs its old list.

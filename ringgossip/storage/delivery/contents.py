@@ -115,7 +115,7 @@ def has_content(path: Path, content: Content) -> bool:
             if content.files is not None:
                 listing = Listing(content.files, content.chunk_size)
                 return folders.survey(path, listing) is not None and _has_files(path, listing, content)
-            ways = (_without_bytecode, folders.list_folder)
+            ways = (_without_bytecode, folders.list_folder, folders.list_source)
             return any(_has_files(path, way(path, content.chunk_size)[0], content) for way in ways)
         is_sized = not content.is_folder and stat.S_ISREG(found.st_mode) and found.st_size == content.size
         return is_sized and begins_with(path, content)

@@ -8,7 +8,7 @@ Content counts only if the secret is the whole file: a corpus may quote a key.
 
 import re
 from collections.abc import Callable, Iterable
-from fnmatch import translate
+from fnmatch import fnmatchcase, translate
 from pathlib import Path
 from typing import Final
 
@@ -50,19 +50,27 @@ _PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY")
 _PEM_ATTRIBUTE: Final = re.compile(r"(Bag|Key) Attributes.*|(subject|issuer)=.*|\s+[\w. ]+:.*|\s*")
 
 
-class CredentialNames:
-    """The usual credential files, except those that one of `globs` spells out."""
+_CREDENTIAL_PATH: Final = re.compile(f"/(?:{'|'.join(map(translate, _CREDENTIAL_FILES))})")
 
-    def __init__(self, globs: Iterable[str] = ()) -> None:
-        spelled_out = " ".join(globs)
-        names = [name for name in _CREDENTIAL_FILES if name.partition("*")[0] not in spelled_out]
-        self._search = re.compile(f"/(?:{'|'.join(map(translate, names)) or '(?!)'})").search
+
+class CredentialNames:
+    """The usual credential files in a folder called `top`, by their paths below it.
+
+    A glob such as `*/.env.example` spells out a credential's name. What it matches is not among them.
+    """
+
+    def __init__(self, globs: Iterable[str] = (), top: str = "") -> None:
+        self._top = top
+        self._spelled_out = [glob for glob in globs if self._spells_out(glob)]
 
     def __contains__(self, path: str) -> bool:
-        return self._search(f"/{path}") is not None
+        return self._is_usual(path) and not any(fnmatchcase(path, glob) for glob in self._spelled_out)
 
+    def _spells_out(self, glob: str) -> bool:
+        return bool(glob.strip("*/")) and (self._is_usual(glob) or self._is_usual(glob.rstrip("*")))
 
-_USUAL_NAMES: Final = CredentialNames()
+    def _is_usual(self, path: str) -> bool:
+        return _CREDENTIAL_PATH.search(f"/{self._top}/{path}") is not None
 
 
 def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
@@ -90,4 +98,4 @@ def secret_at(path: Path, size: int, is_gossip_key: Callable[[str], bool] = lamb
 
 def secret_inside(folder: Path, path: str, size: int) -> str:
     """Return why a file is left out of a folder that is sent whole; empty if it is sent. Blocks."""
-    return CREDENTIALS if path in _USUAL_NAMES else secret_at(folder / path, size)
+    return CREDENTIALS if path in CredentialNames(top=folder.name) else secret_at(folder / path, size)

@@ -57,7 +57,8 @@ class GrowingReader:
             source = reader(path, fd=fd, found=found, chunk_size=rules.chunk_size, last=previous, how=reading)
             # An unchanged file has passed before, or the user has sent it with `publish`.
             if reading.whole_only and not source.has_no_new_line:
-                _refuse_if_truncated(rules, path, name, fd, found, reading)
+                had_content = manifest is not None and manifest.size > 0
+                _refuse_if_truncated(rules, path, name, fd, found, reading, had_content)
             evidence = Evidence.SAMPLES if source.is_sampled else evidence
             state = to_store(found, evidence)
             stored = (
@@ -89,10 +90,13 @@ class GrowingReader:
         return SourceRead(stored, row, evidence, seconds=taken.seconds, cost=taken.cost, full_pass=True)
 
 
-def _refuse_if_truncated(rules: Kind, path: Path, name: str, fd: int, found: Signature, how: Reading) -> None:
+def _refuse_if_truncated(
+    rules: Kind, path: Path, name: str, fd: int, found: Signature, how: Reading, had_content: bool
+) -> None:
     """Judge the very bytes that the snapshot will have, although the file may grow meanwhile."""
     started = time.monotonic()
-    flaw = judge(io.BufferedReader(_Prefix(fd, found.size)), found.size, path.suffix).flaw
+    file = io.BufferedReader(_Prefix(fd, found.size))
+    flaw = judge(file, found.size, path.name, replaces_content=had_content).flaw
     if not flaw:
         return
     if how.finished != (found.size, found.mtime):

@@ -23,7 +23,7 @@ from ringgossip.content.kinds.jsonl import SKIPPED_BYTES
 from ringgossip.content.record import Record, is_jsonl_metadata
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.folders import list_folder
+from ringgossip.storage.files.folders import list_source
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, is_database_file
 from ringgossip.storage.published.prepared import Prepared
@@ -112,7 +112,7 @@ class Original:
         self.require_unused()
         if self.is_folder:
             try:
-                listing, _ = list_folder(self.path, read.chunk_size)
+                listing, _ = list_source(self.path, read.chunk_size)
             except OSError as error:
                 raise OperationFailed(f"{error.filename} cannot be read: {error.strerror}") from None
             self.require_covered({entry.path for entry in listing.entries})

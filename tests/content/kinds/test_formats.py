@@ -223,3 +223,25 @@ def test_publish_accepts_a_truncated_model_with_a_note(tmp_path):
     assert inspect_source("models", tmp_path / "model.gguf").warnings == ()
     (tmp_path / "model.gguf").write_bytes(whole[:-1])
     assert "truncated GGUF" in inspect_source("models", tmp_path / "model.gguf").warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_refused"),
+    [
+        ("train.gz.aa", False),
+        ("train.gz.001", False),
+        ("train.gz", True),
+        ("step-001", True),
+        ("a.gz.1", True),
+    ],
+)
+def test_first_part_of_a_split_file_is_not_truncated(name, is_refused):
+    part = gzip.compress(bytes(range(256)) * 100)[:-20]
+    assert bool(judge(io.BytesIO(part), len(part), name).flaw) is is_refused
+
+
+def test_flushed_gzip_log_is_not_truncated():
+    with gzip.open(file := io.BytesIO(), "wb") as log:
+        log.write(b'{"loss": 1}\n')
+        log.flush()
+        assert not judge(io.BytesIO(file.getvalue()), file.tell(), "log.jsonl.gz").flaw

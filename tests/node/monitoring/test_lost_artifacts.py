@@ -54,3 +54,13 @@ async def test_restarted_peer_lists_the_members_that_are_down(start, a, b):
     await trio.sleep(120)
     assert {member.name: member.state for member in a.peer.members()} == {"a": "alive", "b": "dead"}
     assert "b is lost" in (await a.peer.cluster())["verdict"]
+
+
+@on(a=READER, b={"share": [MODELS]})
+async def test_machine_that_was_drained_and_switched_off_is_not_missed(start, a, b):
+    await save(b, "models/best.bin")
+    assert (await b.peer.drain()).complete
+    await trio.sleep(5)
+    await b.stop()
+    await trio.sleep(120)
+    assert a.peer.health_check().details["members_lost"] == []

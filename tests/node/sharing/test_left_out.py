@@ -1,11 +1,12 @@
 """What a shared folder does not send, and how the user learns of it: real peers in virtual time."""
 
 import pytest
+import trio
 
-from ringgossip.errors import ArtifactRefused
+from ringgossip.errors import ArtifactRefused, OperationFailed
 from ringgossip.identity.tokens import make_token
 from tests.helpers.virtual.quiet import until_quiet
-from tests.helpers.virtual.scenarios import FILES, MODELS, on, save, tree
+from tests.helpers.virtual.scenarios import FILES, MIRROR, MODELS, on, save, tree
 
 pytestmark = pytest.mark.slow
 
@@ -62,3 +63,27 @@ async def test_log_of_duckdb_stays_and_fails_a_drain(start, a, b):
     await save(a, "files/batch.duckdb.wal", "files/other.wal")
     assert tree(b) == ["files/batch.duckdb", "files/other.wal"]
     assert list((await a.peer.drain(deadline=20)).unpublished) == [str(a.work / "files/batch.duckdb.wal")]
+
+
+@on(a={"share": [MODELS | {"mirror": True}]}, b={"deliver": [MODELS]})
+async def test_offload_refuses_a_folder_whose_secret_no_other_node_has(start, a, b):
+    await save(a, "models/checkpoint-1/.env", "models/checkpoint-1/weights")
+    with pytest.raises(OperationFailed, match=r"\.env is not part of the published folder"):
+        await a.peer.offload("models", a.work / "models/checkpoint-1", copies=1)
+    assert (a.work / "models/checkpoint-1/.env").exists()
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_other_trainers_version_replaces_a_folder_and_its_secret_stays(start, a, b):
+    await save(a, "models/checkpoint-1/.env", "models/checkpoint-1/weights")
+    await save(b, "models/checkpoint-1/weights")
+    assert (a.work / "models/checkpoint-1/weights").read_text().startswith("b ")
+    assert [path.read_text()[0] for path in a.work.rglob(".env")] == ["a"]
+
+
+@on(a={"share": [{"kind": "dataset"}]}, b={"deliver": [{"kind": "dataset"}]})
+async def test_empty_json_replaces_no_content(start, a, b):
+    await save(a, "dataset/index.json", text='{"rows": 1}')
+    (a.work / "dataset/index.json").write_text("")
+    await trio.sleep(120)
+    assert (b.work / "dataset/index.json").read_text() == '{"rows": 1}'

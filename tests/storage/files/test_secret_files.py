@@ -51,8 +51,14 @@ def test_other_hidden_file_is_no_credential(path):
 
 
 def test_match_that_spells_out_one_name_leaves_the_others_secret():
-    names = CredentialNames(["*/.env"])
-    assert "run/.env" not in names and ".netrc" in names
+    names = CredentialNames(["*", "*/.env.example", ".aws/config"])
+    assert not any(path in names for path in ("run/.env.example", ".aws/config"))
+    assert all(path in names for path in ("run/.env", "run/.env.production", ".aws/credentials"))
+
+
+@pytest.mark.parametrize(("top", "path"), [("huggingface", "token"), (".git", "config"), (".aws", "config")])
+def test_shared_folders_own_name_counts(top, path):
+    assert path in CredentialNames(["*"], top)
 
 
 def test_file_is_a_journal_only_beside_its_database(tmp_path):
