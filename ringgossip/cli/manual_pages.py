@@ -66,3 +66,5 @@ PARTS = {
 PAGES = {name: f"{part.lower()}/{name}.md" for part, names in PARTS.items() for name in names}
 PAGES["changelog"] = "../CHANGELOG.md"
 PAGES["contents"] = "contents.md"
+# The manual of 0.12.0 shows these topics.
+RENAMED = {"upgrade-or-downgrade": "upgrade", "releases": "changelog"}

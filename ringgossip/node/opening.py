@@ -42,6 +42,7 @@ from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.own_address import own_addresses
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.sent_secrets import withdraw_sent_secrets
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.stand_ins import StandIns
 from ringgossip.node.termination import watch_termination
@@ -205,6 +206,7 @@ async def _opened(
                     ("updates that wait for readers", partial(retry_when_closed, engine)),
                     ("extending tokens", tokens.run),
                     ("shared folders", shares.run),
+                    ("withdrawing sent secrets", partial(withdraw_sent_secrets, engine, publisher)),
                     ("delivering", deliveries.run),
                     ("collecting games", collector.run),
                     ("extracting deleted rows", Extractor(engine, publisher).run),

@@ -397,6 +397,14 @@ class Store:
             return source is not None and is_given_up(record, source)
         return False
 
+    def may_have_sent_secrets(self) -> bool:
+        """Return whether some of our versions were published without the check for secrets."""
+        return self._index.ask(tables.may_have_sent_secrets)
+
+    def note_secrets_checked(self) -> None:
+        """Durably end `may_have_sent_secrets`."""
+        self._index.ask(tables.note_secrets_checked)
+
     def source_of(self, kind: str, name: str) -> str | None:
         """Return the absolute path from which we last published this name."""
         return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)

@@ -137,7 +137,8 @@ class Planner:
         Its own model must return to where its program wrote it, not to a subfolder.
         """
         slot = Slot.of(key, rule.by_node)
-        if slot.origin == self.query.name and key.kind in self.shared_kinds:
+        is_own = slot.origin == self.query.name and key.kind in self.shared_kinds
+        if is_own and slot.path not in self.entries:  # What was once delivered to the subfolder stays there.
             return slot._replace(is_at_top=not KINDS[key.kind].has_games)
         return slot
 

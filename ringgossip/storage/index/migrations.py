@@ -117,6 +117,10 @@ def _is_short(sample: bytes) -> bool:
 _HIDE_OWN_GAMES: Final = """INSERT INTO meta SELECT 'hides_own_games', 1
     WHERE NOT EXISTS (SELECT * FROM meta WHERE key = 'created_by')"""
 
+# `node/sharing/sent_secrets.py` does that check, because it must sign withdrawals.
+_CHECK_SECRETS: Final = """REPLACE INTO meta SELECT 'unchecked_secrets', 1
+    WHERE EXISTS (SELECT * FROM publications)"""
+
 MIGRATIONS: Final = (
     Migration("creating its tables", _create),
     Migration("allowing manifest pages that are deltas", statements()),
@@ -124,4 +128,5 @@ MIGRATIONS: Final = (
     Migration("marking short samples of games", _mark_short_samples),
     Migration("noting whether this node gets its predecessors' games", statements(_HIDE_OWN_GAMES)),
     Migration("deleting unused flags", statements("DELETE FROM marks WHERE mark IN ('can sni', 'stopped')")),
+    Migration("scheduling a check for secrets that were sent", statements(_CHECK_SECRETS)),
 )

@@ -74,6 +74,14 @@ def hides_own_games(database: sqlite3.Connection) -> bool:
     return database.execute("SELECT * FROM meta WHERE key = 'hides_own_games'").fetchone() is not None
 
 
+def may_have_sent_secrets(database: sqlite3.Connection) -> bool:
+    return database.execute("SELECT * FROM meta WHERE key = 'unchecked_secrets'").fetchone() is not None
+
+
+def note_secrets_checked(database: sqlite3.Connection) -> None:
+    database.execute("DELETE FROM meta WHERE key = 'unchecked_secrets'")
+
+
 def has_published(database: sqlite3.Connection, store: bytes) -> bool:
     """Return whether this store has published anything; until then it may have lost its history."""
     return database.execute("SELECT 1 FROM records WHERE store = ? LIMIT 1", (store,)).fetchone() is not None

@@ -1,10 +1,16 @@
 """What a shared folder does not send, and how the user learns of it: real peers in virtual time."""
 
+import sqlite3
+from contextlib import closing
+from unittest import mock
+
 import pytest
 import trio
 
 from ringgossip.errors import ArtifactRefused, OperationFailed
 from ringgossip.identity.tokens import make_token
+from ringgossip.storage.files.secret_files import CredentialNames
+from tests.helpers.old_formats import as_format_2
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import FILES, MIRROR, MODELS, on, save, tree
 
@@ -87,3 +93,24 @@ async def test_empty_json_replaces_no_content(start, a, b):
     (a.work / "dataset/index.json").write_text("")
     await trio.sleep(120)
     assert (b.work / "dataset/index.json").read_text() == '{"rows": 1}'
+
+
+@on(a={"share": [MODELS | {"mirror": True}]}, b={"deliver": [MODELS]}, late={"deliver": [MODELS]})
+async def test_upgrade_withdraws_the_secrets_that_were_sent(start, a, b, late):
+    await late.stop(cleanly=True)
+    with (
+        mock.patch.object(CredentialNames, "__contains__", return_value=False),
+        mock.patch("ringgossip.storage.files.secret_files.secret_in", return_value=""),
+    ):
+        (a.work / "models/notes.txt").write_text(token_of(a))
+        await save(a, "models/.env", "models/best", "models/checkpoint-1/.env", "models/checkpoint-1/weights")
+        assert len(tree(b)) == 5
+        await a.stop(cleanly=True)
+    with closing(sqlite3.connect(a.data / "index.db")) as index, index:
+        as_format_2(index)
+    await start(a)
+    await trio.sleep(60)
+    await start(late)
+    await until_quiet()
+    assert tree(late) == ["models/best", "models/checkpoint-1/weights"]
+    assert len(tree(a)) == 5 and (await a.peer.drain()).complete
