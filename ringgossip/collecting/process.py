@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from ringgossip._base import disks
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.paths import exists
 from ringgossip._base.text import bytes_text
 from ringgossip._base.volumes import Volume
 from ringgossip.collecting.faults import describe
@@ -257,7 +258,9 @@ class Collecting:
         for each in progress:
             for reason, count in each.reasons(here).items():
                 left_out[reason] = left_out.get(reason, 0) + count
-        names = sorted({name for each in progress for name in each.targets()})
+        targets = {name for each in progress for name in each.targets()}
+        # A new database is loaded under a hidden name, and no reader could open its path yet.
+        names = sorted(name for name in targets if exists(self._folder / f"{name}.db"))
         errors = {key: each.reason for (_, key), each in self._failures.items() if each.reason}
         if self._folder_error:
             errors[_OURS] = self._folder_error

@@ -41,6 +41,27 @@ def test_process_switches_to_a_newer_version(tmp_path, monkeypatch):
         assert not merger.is_due(new)
 
 
+def test_report_names_only_databases_that_can_be_opened(tmp_path, monkeypatch):
+    node = Selfplay(tmp_path / "games.db")
+    for number in range(6):
+        node.play(f"g{number}", number)
+    source = Source("node-1", "games.db", 1, node.path)
+    settings = {"min_free_bytes": 0, "games_at_once": 2, "tables": []}
+    collecting = Collecting(tmp_path / "collected", settings, _Orders(sources={source.key: source}))
+    found = []
+
+    def note(report):
+        found.extend(Path(database["path"]).exists() for database in report.get("databases", ()))
+
+    monkeypatch.setattr("ringgossip.collecting.process._send", note)
+    monkeypatch.setattr("ringgossip.collecting.process._REPORT_SECONDS", 0)
+    with collecting._mergers[0]:
+        collecting._merge_all()
+        collecting._mergers[0].settle()
+        collecting._report(behind=0)
+    assert found and all(found)
+
+
 def test_package_is_found_beside_a_folder_with_the_same_name(tmp_path):
     (tmp_path / "ringgossip").mkdir()
     program = (
