@@ -146,7 +146,9 @@ def arguments_of(
     return arguments | {"credential_provider": _renewing(environment)}
 
 
-def _multipart_uploader(arguments: Mapping[str, Any], instance: bool, patience: float) -> "MultipartUploader":
+def _multipart_uploader(
+    arguments: Mapping[str, Any], instance: bool, timeout_scale: float
+) -> "MultipartUploader":
     """Return the uploader for the bucket that `arguments_of` describes."""
     from urllib.request import getproxies, proxy_bypass
 
@@ -173,7 +175,7 @@ def _multipart_uploader(arguments: Mapping[str, Any], instance: bool, patience: 
         region=region or "us-east-1",
         virtual_hosted=virtual_hosted,
         proxy="" if proxy_bypass(url.netloc) else next(usable, ""),
-        patience=patience,
+        timeout_scale=timeout_scale,
     )
 
 
@@ -186,7 +188,7 @@ class _InvalidKey(BucketError):
 
 
 class S3Backend:
-    """An S3-compatible bucket. `patience` scales every timeout."""
+    """An S3-compatible bucket. `timeout_scale` scales every timeout."""
 
     def __init__(
         self,
@@ -194,7 +196,7 @@ class S3Backend:
         endpoint: str | None,
         region: str | None,
         instance: bool,
-        patience: float = 1.0,
+        timeout_scale: float = 1.0,
         virtual_hosted: bool = False,
     ) -> None:
         arguments = arguments_of(url, endpoint, region, instance, os.environ, virtual_hosted)
@@ -207,7 +209,7 @@ class S3Backend:
         self._prefix = f"{arguments['prefix']}/" if arguments["prefix"] else ""
 
         def client(**timeouts: float) -> Any:
-            options: Any = {name: timedelta(seconds=patience * each) for name, each in timeouts.items()}
+            options: Any = {name: timedelta(seconds=timeout_scale * each) for name, each in timeouts.items()}
             # A request that timed out is not repeated here, so that `status` reports it at once.
             window = min(timedelta(seconds=240), *(each / 2 for each in options.values()))
             retry: Any = {"max_retries": _RETRIES, "retry_timeout": window}
@@ -215,7 +217,7 @@ class S3Backend:
             options |= proxy_options(os.environ, endpoint)
             return S3Store(**arguments, client_options=options, retry_config=retry)
 
-        self._multipart = cache(partial(_multipart_uploader, arguments, instance, patience))
+        self._multipart = cache(partial(_multipart_uploader, arguments, instance, timeout_scale))
         try:
             self._small = client(timeout=_SMALL_TIMEOUT)
             self._downloads = client(timeout=_LARGE_TIMEOUT, read_timeout=_SILENCE)

@@ -46,19 +46,19 @@ class MultipartUploader:
         region: str,
         virtual_hosted: bool,
         proxy: str,
-        patience: float,
+        timeout_scale: float,
     ) -> None:
         self._bucket = bucket
         self._keys = keys
         self._endpoint = endpoint
-        self._retry_seconds = patience * _RETRY_SECONDS
+        self._retry_seconds = timeout_scale * _RETRY_SECONDS
         self._config = Config(
             region_name=region,
             s3={"addressing_style": "virtual" if virtual_hosted else "path", "payload_signing_enabled": True},
             request_checksum_calculation="when_required",  # Several providers refuse checksum trailers.
             retries={"total_max_attempts": 1},
-            connect_timeout=patience * _SEND_TIMEOUT,
-            read_timeout=patience * _REPLY_TIMEOUT,
+            connect_timeout=timeout_scale * _SEND_TIMEOUT,
+            read_timeout=timeout_scale * _REPLY_TIMEOUT,
             proxies={"http": proxy, "https": proxy} if proxy else {},
         )
         self._session = botocore.session.Session(session_vars=_WITHOUT_FILES)
@@ -86,7 +86,7 @@ class MultipartUploader:
             raise
 
     def _repeat(self, operation: str, has_ended: threading.Event, **arguments: Any) -> Any:
-        """Make a request until it succeeds or fails for good, or the upload has ended."""
+        """Make a request until it succeeds or fails permanently, or the upload has ended."""
         deadline = time.monotonic() + self._retry_seconds
         failures = 0
         while True:
