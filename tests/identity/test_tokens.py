@@ -201,6 +201,9 @@ def test_longest_read_rights_fit_in_a_token_nodes_certificate(tmp_path: Path) ->
     longest = ("models:" + "x" * 57,)
     token = make_token(tmp_path / "authority", "n" * 52 + "*", seeds=SEEDS, reads=longest)
     assert join(read_token(token.text()), tmp_path / "node").reads == longest
+    too_long = tuple(f"models:{letter * 90}" for letter in "abcd")
+    with pytest.raises(UsageError, match="too long for a token"):
+        make_token(tmp_path / "authority", seeds=SEEDS, reads=too_long)
 
 
 def test_twelve_names_of_the_users_own_fit_in_a_token(tmp_path: Path) -> None:
