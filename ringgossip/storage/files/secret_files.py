@@ -75,6 +75,8 @@ class CredentialNames:
 
 def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
     """Return which secret this content is, as a reason not to send it; empty if it is none."""
+    if b"\0" in content:
+        return ""  # Binary data, which is slow to decode.
     text = content.decode("utf-8-sig", errors="replace").strip()
     if _TOKEN.fullmatch(text):
         return "it is a token that admits machines to a cluster"
