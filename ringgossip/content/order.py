@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from ringgossip.content.record import ArtifactKey, Record, series_id
 
 # A UUID, a hexadecimal id, a score such as `0.25`, or (captured) a counter.
-_VARYING: Final = re.compile(
+VARYING: Final = re.compile(
     r"(?<![a-z\d])(?:[a-f\d]{8}(?:-[a-f\d]{4}){3}-[a-f\d]{12}|(?=\d*[a-f])[a-f\d]{8,})(?![a-z\d])"
     r"|-*\d+\.\d+(?:e-\d+)?|(\d+)",
     re.ASCII | re.IGNORECASE,
@@ -53,12 +53,12 @@ def latest(records: Iterable[Record | None]) -> Record | None:
 
 def numbers(name: str) -> tuple[int, ...]:
     """Return the counters in a name, without ids and scores: (3, 400) for `epoch=3-step=400-loss=0.25`."""
-    return tuple(int(digits) for digits in _VARYING.findall(name) if digits)
+    return tuple(int(digits) for digits in VARYING.findall(name) if digits)
 
 
 def pattern_of(name: str) -> str:
     """Return what names have in common that differ only in counters, ids and scores."""
-    return _VARYING.sub("*", name)
+    return VARYING.sub("*", name)
 
 
 def mirror_series(kind: str, name: str) -> int:
