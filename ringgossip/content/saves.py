@@ -55,6 +55,13 @@ def is_committed(record: Record) -> bool:
     return COMMITTED.encode() in record.packed_metadata and record.metadata.get(COMMITTED) is True
 
 
+def is_same_save(record: Record, other: Record) -> bool:
+    """Return whether two versions were signed as one save."""
+    if (record.kind, record.origin) != (other.kind, other.origin) or not record.attrs.partners:
+        return False
+    return record.attrs.published_at == other.attrs.published_at
+
+
 def writing_order(record: Record) -> tuple[int, bool, int]:
     """Return the sort key of a file in its save.
 

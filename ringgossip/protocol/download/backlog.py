@@ -2,7 +2,8 @@
 
 - `queue`: a slot. Downloads start by their rank in `demand`, then scarcest first, then by a lottery weighted
   with the drain urgency of their sources.
-- `deferrals`: the copy of a neighbour in our zone. Such a version stays in `queue`, without a turn.
+- `turns`: another checkpoint of its series. Such a version stays in `queue`, but is deferred.
+- `deferrals`: the copy of a neighbour in our zone. It is deferred too.
 - `unserved`: a source. A parked version keeps its verified chunks, and is queued again when a source appears.
 - `backoff`: the next attempt after an error of the local disk.
 - `quotas`: room in its origin's quota.
@@ -18,6 +19,7 @@ from ringgossip.protocol.core import NEVER, Emit, NeedLink, Out
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.source_availability import SourceAvailability
+from ringgossip.protocol.download.turns import CheckpointTurns
 from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -39,6 +41,7 @@ class DownloadBacklog:
         backoff: RetryBackoff,
         quotas: Quotas,
         deferrals: Deferrals,
+        turns: CheckpointTurns,
     ) -> None:
         self._settings = settings
         self._demand = demand
@@ -47,24 +50,46 @@ class DownloadBacklog:
         self.backoff = backoff
         self.quotas = quotas
         self.deferrals = deferrals
+        self.turns = turns
         self.unserved = Unserved()
         self.invalid: dict[bytes, str] = {}  # record hash -> why its content was rejected
 
     def remove(self, key: ArtifactKey) -> None:
         """Forget an artifact that waits for a slot, a retry or a source."""
-        self.queue.leave(key)
+        self._dequeue(key)
         self.backoff.leave(key)
         self.unserved.pop(key)
 
+    def _dequeue(self, key: ArtifactKey) -> None:
+        if (record := self.queue.get(key)) is not None:
+            self.turns.check(record)
+        self.turns.remove(key)
+        self.queue.leave(key)
+
     def enqueue(self, record: Record, now: float) -> None:
         """Queue a version for a slot, or park it if no source serves it."""
+        self._enqueue(record, now)
+        self.begin_turns(now)
+
+    def begin_turns(self, now: float) -> None:
+        """Queue the checkpoints whose turn has come."""
+        while records := self.turns.take_due(now):
+            for record in records:
+                self._enqueue(record, now)
+
+    def _enqueue(self, record: Record, now: float) -> None:
         self.quotas.dequeue(record.key)
+        if self.queue.get(record.key) != record:
+            self._dequeue(record.key)
         holders = self._availability.candidates(record)
         if not self._availability.is_served(record, holders, now):
-            self.queue.leave(record.key)
+            self._dequeue(record.key)
             self.await_source(record, holders, now)
             return
         self.unserved.pop(record.key)
+        if self.turns.defers(record, now):
+            self.queue.defer(record)
+            return
         if self.deferrals.defers(record, holders, now) and self._availability.needs_peers(record):
             self.queue.defer(record)
             return

@@ -82,7 +82,8 @@ class Deferrals:
 
     def importer_of(self, key: ArtifactKey) -> PeerId | None:
         """Return the neighbour that a deferred artifact waits for."""
-        return self._waits[key].importer if self._queue.is_deferred(key) else None
+        wait = self._waits.get(key)
+        return wait.importer if wait and self._queue.is_deferred(key) else None
 
     def take_due(self, now: float) -> list[Record]:
         """Return the versions whose importer has failed; the caller queues them again."""

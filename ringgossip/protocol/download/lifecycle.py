@@ -77,6 +77,7 @@ class Lifecycle:
     def advance(self, now: float) -> Out:
         """Start downloads while slots are free, then fill the request windows."""
         out: Out = []
+        self._backlog.begin_turns(now)
         for kind in self._kinds if self._backlog.queue else ():
             postponed: list[QueueEntry] = []
             while (
@@ -93,6 +94,7 @@ class Lifecycle:
     def _give_turn(self, entry: QueueEntry, postponed: list[QueueEntry], now: float) -> Out:
         """Start a version that was taken from the queue, or let it wait: for another one, in `postponed`."""
         record = entry[-1]
+        self._backlog.turns.check(record)
         if not self._availability.is_served(record, holders := self._availability.candidates(record), now):
             self._backlog.await_source(record, holders, now)
             return []
@@ -143,6 +145,7 @@ class Lifecycle:
         lane = self._demand.lane(record)
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.from_bucket = self._availability.from_bucket(record)
+        pull.reserves_source = self._backlog.turns.has_turn(record)  # Its trainer may delete it soon.
         self._slots.add(pull)
         if self._inventory.holds_content(record):
             # Only the metadata is new, so no chunk is transferred or copied.
@@ -207,6 +210,7 @@ class Lifecycle:
         successor = self._slots.by_key.get(key)
         if successor is not None and successor.phase is Phase.RESERVING and not successor.from_bucket:
             successor.has_moved = True
+            successor.reserves_source = True
             out += self._search.send_interest(successor, now)
         return out + self.advance(now)
 
@@ -215,6 +219,7 @@ class Lifecycle:
     def end(self, pull: Pull) -> None:
         """Free a download's slot and request state."""
         self._slots.remove(pull)
+        self._backlog.turns.check(pull.record)
         self._inventory.partial.pop(pull.root, None)
         self._inventory.chunks_at_peers.pop(pull.root, None)
         self._scheduler.forget(pull.root)

@@ -89,6 +89,8 @@ class DownloadProgress:
             due, _, reason = refusal
             again = f"it is tried again in {max(0.0, due - now):.0f} s"
             return f"It could not be stored here ({reason}); {again}."
+        if key in self._backlog.turns:
+            return "It comes after another checkpoint of its series: the newest goes first."
         if (importer := self._backlog.deferrals.importer_of(key)) is not None:
             return f"It comes from {self._availability.name_of(importer)}, which fetches it for this zone."
         pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_reported]

@@ -101,6 +101,7 @@ class Pull:
     stripes: Stripes | None = None  # None if this node has no zone
     newer: Record | None = None
     has_moved: bool = False  # It took over the slot of an earlier version (see `lifecycle`).
+    reserves_source: bool = False  # Holders are asked to keep the version, however few chunks it has.
     from_bucket: bool = False  # The manifest and the chunks come from the bucket, as if copied locally.
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0

@@ -475,7 +475,7 @@ class RequestScheduler:
             return False
         as_small = self._demand.rank(pull.record, SizeClass.SMALL)
         others = filter(None, (self._pulls.get(pending.root) for pending in source.requests.values()))
-        return all(other.lane is SizeClass.UPDATE or other.rank == as_small for other in others)
+        return all(other.lane is SizeClass.UPDATE or as_small <= other.rank < pull.rank for other in others)
 
     def _limit(self, pull: Pull, window: int, now: float) -> int:
         """Return how many chunks the next request may name."""

@@ -258,7 +258,7 @@ class HolderSearch:
     def send_interest(self, pull: Pull, now: float) -> Out:
         """Send our `Interest` to the linked holders and to neighbours. They keep the version for us then."""
         settings = self._settings
-        if pull.count < settings.swarm_chunks and not pull.has_moved:
+        if pull.count < settings.swarm_chunks and not pull.reserves_source:
             return []
         if pull.contacted is None:
             pull.contacted = {}

@@ -30,6 +30,7 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.source_availability import BucketSource, SourceAvailability
 from ringgossip.protocol.download.sources import HolderSearch
+from ringgossip.protocol.download.turns import CheckpointTurns
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import TokenBucket
@@ -73,6 +74,7 @@ class Transfer:
         is_requested: Callable[[Record], bool] = lambda record: False,
         bucket: BucketSource | None = None,
         lag: Lag | None = None,
+        wall: Callable[[float], float] = lambda now: 0.0,
     ) -> None:
         """`holders` lists the peers that may have a complete copy, linked or not, including the origin.
 
@@ -138,6 +140,12 @@ class Transfer:
             pulls=slots.by_root,
             holders=holders,
         )
+        self.turns = CheckpointTurns(
+            catalog=rules.catalog,
+            wall=wall,
+            is_active=self.is_active,
+            is_urgent=lambda record: is_requested(record) or demand.priority_of(record) == "critical",
+        )
         self.backlog = backlog = DownloadBacklog(
             settings=settings,
             demand=demand,
@@ -146,6 +154,7 @@ class Transfer:
             backoff=backoff,
             quotas=self.quotas,
             deferrals=deferrals,
+            turns=self.turns,
         )
         self.unserved = backlog.unserved
         self._lifecycle = lifecycle = Lifecycle(
@@ -382,6 +391,7 @@ class Transfer:
             is_idle = pull.phase in ASKING and now > pull.last_progress + STALLED
             if is_idle and not self.scheduler.awaits_turn(pull, now):
                 out += self._availability.report_stall(pull)
+                self.turns.check(pull.record)
         self._slots.count_stalled()
         return out + self._lifecycle.advance(now)
 
@@ -390,6 +400,7 @@ class Transfer:
         due = min(
             self.scheduler.ask_at, self.unserved.check_at, self.quotas.check_at, self._deferrals.next_wakeup()
         )
+        due = min(due, self.turns.next_wakeup())
         if self.backlog.backoff.waiting:
             due = min(due, self.backlog.backoff.next_wakeup())
         if not self._slots.by_root:
@@ -437,6 +448,13 @@ class Transfer:
             or self.backlog.backoff.get(key)
             or (None if parked is None else parked.record)
         )
+
+    def is_active(self, record: Record) -> bool:
+        """Return whether this version is queued, or has a slot and is not reported as stalled."""
+        pull = self._slots.by_key.get(record.key)
+        if pull is None:
+            return self.backlog.queue.get(record.key) == record
+        return pull.record == record and not pull.stall_reported
 
     def is_progressing(self, record: Record, now: float) -> bool:
         """Return whether this version is being downloaded and is not stalled."""

@@ -449,6 +449,7 @@ class Machines:
             substitute=Substitution(self.catalog, self.flags, self.versions, self.fallbacks).substitute,
             bucket=self.pending_fetches,
             lag=self.membership.lag,
+            wall=self.clock.wall,
             # Whether the replaced version stays depends on the guard and on repair, which need downloads.
             finalising=lambda record: self.hidden_deletions.finalise_download(record),
             # `older_versions` starts the downloads of exact versions, which must not move on to a later one.

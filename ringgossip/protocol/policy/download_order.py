@@ -5,6 +5,7 @@ not wait, so the bytes that a download lacks put it into a `SizeClass`. `rank_of
 the priority into one number to sort by.
 """
 
+from bisect import bisect
 from enum import Enum, auto
 
 from ringgossip.config.settings import PRIORITIES
@@ -12,13 +13,15 @@ from ringgossip.kinds import KINDS
 
 # What `rank_of` adds to a download's rank. Each step exceeds all that the smaller ones can add up to.
 _BULK_STEP = 1
-_PRIORITY_STEP = 2
-_KIND_STEP = 16
+_PRIORITY_STEP = 8
+_KIND_STEP = 64
 _NON_UPDATE_STEP = 2**40
 _BACKUP_STEP = 2**41
 
 # One game changes a few dozen chunks of 64 KiB, which travel as far smaller deltas.
 SMALL_BYTES = 8 * 2**20
+# A model goes after those that are below one of these sizes if it is not, so a policy overtakes its teacher.
+_MODEL_SIZES = (2**25, 2**27, 2**29, 2**31, 2**33)
 _CATCH_UP_SHARE = 0.25  # A larger change of a file still counts as small up to this share of its size.
 
 # Relative share of a saturated uplink for each request priority.
@@ -44,7 +47,9 @@ def lane_of(size: int, missing: int, *, has_earlier_version: bool) -> SizeClass:
     return SizeClass.BULK
 
 
-def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: SizeClass = SizeClass.BULK) -> int:
+def rank_of(
+    kind: str, priority: str, *, is_backup: bool = False, lane: SizeClass = SizeClass.BULK, size: int = 0
+) -> int:
     """Return the order of a download; lower goes first.
 
     All backup copies go last. Otherwise updates go first, and then the order is by kind, priority and lane.
@@ -57,6 +62,8 @@ def rank_of(kind: str, priority: str, *, is_backup: bool = False, lane: SizeClas
         rank += _NON_UPDATE_STEP
     if lane is SizeClass.BULK:
         rank += _BULK_STEP
+    if lane is SizeClass.BULK and kind == "models":
+        rank += _BULK_STEP * bisect(_MODEL_SIZES, size)
     return rank
 
 

@@ -12,7 +12,7 @@ chunks (`content/chunk_spans.py`) holds at most 10 ms of throughput.
 """
 
 from bisect import insort
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from ringgossip._base.bit_set import BitSet, set_of
@@ -23,6 +23,7 @@ from ringgossip.content.chunk_spans import MAX_SPAN_BYTES
 from ringgossip.content.chunks import HASH_BYTES, TINY_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
 from ringgossip.content.record import Record
+from ringgossip.content.saves import is_same_save
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
@@ -92,6 +93,9 @@ class ChunkAnnouncements:
 
     def __contains__(self, root: bytes) -> bool:
         return root in self._interested
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._interested)
 
     def interested(self, root: bytes) -> Iterable[PeerId]:
         """Return the peers that are downloading this root."""
@@ -736,6 +740,11 @@ class Serving:
         return root in self._progress or any(
             wanted.root == root for requester in self._waiting.values() for wanted in requester.queue
         )
+
+    def is_save_pulled(self, record: Record) -> bool:
+        """Return whether a linked peer is downloading any file that was published together with this one."""
+        pulled = (file for root in self._progress for file in self._inventory.with_content(root))
+        return any(is_same_save(file, record) for file in pulled)
 
     def wake(self, now: float) -> Out:
         """Send due announcements, and grant what the rate limits allow."""

@@ -78,8 +78,10 @@ def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[
 def request_download(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
     if m.demand.is_requested(record):
-        return m.fetching.mark_requested_if_backup(record)
-    _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
+        out = m.fetching.mark_requested_if_backup(record)
+    else:
+        _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
+    m.transfer.turns.hurry(record)
     return out
 
 

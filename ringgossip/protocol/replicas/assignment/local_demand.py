@@ -150,7 +150,9 @@ class LocalDemand:
         """Return a version's rank in the download queue; lower goes first."""
         is_backup = self._is_unhurried_backup(record)
         priority = self.priority_of(record)
-        return rank_of(record.kind, priority, is_backup=is_backup, lane=lane or self.lane(record))
+        return rank_of(
+            record.kind, priority, is_backup=is_backup, lane=lane or self.lane(record), size=record.size
+        )
 
     def priority_of(self, record: Record) -> str:
         """Return the priority to send with our requests for this version."""

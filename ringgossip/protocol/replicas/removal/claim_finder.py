@@ -35,6 +35,7 @@ class ClaimFinder:
         self._versions = context.versions
         self._ended_versions = context.ended_versions
         self._demand = context.demand
+        self._serving = context.serving
         self._last_checkpoints = last_checkpoints
         self._authorship = authorship
         self._needs_successor = needs_successor
@@ -61,6 +62,7 @@ class ClaimFinder:
                 Claim.PULLED,
                 self._versions.is_pulled(record) or self._authorship.is_signing_content_of(record),
             ),
+            (Claim.PULLED, is_visible and self._is_rest_of_pulled_save(record)),
             (Claim.UNDELIVERED, self._awaits_delivery(record)),
             (Claim.UNCOLLECTED, self._awaits_collector(record)),
             (Claim.UNCOMPARED, is_visible and self._needs_successor(record.key)),
@@ -71,6 +73,11 @@ class ClaimFinder:
             if applies:
                 claims |= claim
         return claims
+
+    def _is_rest_of_pulled_save(self, record: Record) -> bool:
+        """Return whether a slow node is downloading this deleted checkpoint, a few files at a time."""
+        is_deleted = bool(record.attrs.partners) and self._catalog.is_unlisted(record.key)
+        return is_deleted and self._serving.is_save_pulled(record)
 
     def _is_requested_after_deletion(self, record: Record) -> bool:
         """Return whether a user has just requested this old version of a file deleted from a mirror."""

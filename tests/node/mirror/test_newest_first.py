@@ -1,0 +1,118 @@
+"""A reader on a slow link gets the newest checkpoint of each series next, and shows it whole."""
+
+import os
+import re
+import shutil
+
+import pytest
+import trio
+
+from tests.helpers.virtual.scenarios import MIRROR, MODELS, on
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+SIZE, SAVE_SECONDS = 1_600_000, 8
+SLOW = {"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": SIZE // (3 * SAVE_SECONDS)}}
+FAST = {"deliver": [MODELS]}
+LAYOUTS = {
+    "file": ["model-{}.bin"],
+    "number in a word": ["net{}.bin"],
+    "whole folder": ["checkpoint-{}/model.bin", "checkpoint-{}/optimizer.bin"],
+    "two files": ["actor-{}.bin", "critic-{}.bin"],
+    "more files than slots": [f"step-{{}}/rank{rank}.bin" for rank in range(20)],
+}
+
+
+def tree(machine) -> list[str]:
+    top = machine.work / "models"
+    paths = (str(path.relative_to(top)) for path in top.rglob("*") if path.is_file())
+    return sorted(path for path in paths if ".ringgossip" not in path)
+
+
+def write(machine, path: str, size: int) -> None:
+    (machine.work / "models" / path).parent.mkdir(exist_ok=True)
+    (machine.work / "models" / path).write_bytes(b"w" + os.urandom(size))
+
+
+def save_step(machine, layout: list[str], step: int) -> None:
+    for path in layout:
+        write(machine, path.format(step), SIZE // len(layout))
+
+
+def delete_step(machine, layout: list[str], step: int) -> None:
+    for top in {machine.work / "models" / path.format(step).partition("/")[0] for path in layout}:
+        shutil.rmtree(top) if top.is_dir() else top.unlink(missing_ok=True)
+
+
+def whole_steps(machine, layout: list[str]) -> list[int]:
+    files = tree(machine)
+    steps = {int(found[0]) for path in files if (found := re.search(r"\d+", path))}
+    return sorted(step for step in steps if all(path.format(step) in files for path in layout))
+
+
+@pytest.mark.parametrize("others", [{}, {"fast": FAST}], ids=["alone", "beside a fast reader"])
+@pytest.mark.parametrize("rotates", [False, True], ids=["all kept", "two kept"])
+@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+def test_slow_worker_is_at_most_seven_saves_behind(tmp_path, layout, rotates, others):
+    @on(trainer=MIRROR, worker=SLOW, **others)
+    async def story(start, trainer, worker, *_):
+        lags = []
+        for step in range(1, 22):
+            save_step(trainer, layout, step)
+            if rotates:
+                delete_step(trainer, layout, step - 2)
+            await trio.sleep(SAVE_SECONDS)
+            lags.append(step - max(whole_steps(worker, layout), default=0))
+        assert max(lags) <= 7, str(lags)
+
+    story(tmp_path)
+
+
+@on(trainer=MIRROR, worker=SLOW)
+async def test_returning_worker_gets_the_newest_first_and_then_the_others(start, trainer, worker):
+    layout = LAYOUTS["two files"]
+    await worker.stop()
+    for step in range(1, 6):
+        save_step(trainer, layout, step)
+        await trio.sleep(SAVE_SECONDS)
+    await start(worker)
+    order = []
+    with trio.move_on_after(200):
+        while len(order) < 5:
+            order += [step for step in whole_steps(worker, layout) if step not in order]
+            await trio.sleep(1)
+    assert order[:2] == [5, 4] and sorted(order) == [1, 2, 3, 4, 5]
+
+
+@on(trainer=MIRROR, worker=SLOW)
+async def test_first_save_with_the_only_config_is_not_starved(start, trainer, worker):
+    layout = LAYOUTS["file"]
+    await worker.stop()
+    write(trainer, "config.json", 10)
+    for step in range(1, 14):
+        save_step(trainer, layout, step)
+        await trio.sleep(SAVE_SECONDS)
+        if step == 4:
+            await start(worker)
+    assert "config.json" in tree(worker)
+
+
+@on(trainer=MIRROR, worker=SLOW)
+async def test_awaited_checkpoint_is_not_starved(start, trainer, worker):
+    layout = LAYOUTS["file"]
+    async with trio.open_nursery() as waiting:
+        for step in range(1, 16):
+            save_step(trainer, layout, step)
+            await trio.sleep(SAVE_SECONDS)
+            if step == 6:
+                skipped = min(set(range(1, 6)).difference(whole_steps(worker, layout)))
+                waiting.start_soon(worker.peer.wait_for, "models", f"model-{skipped}.bin")
+        assert skipped in whole_steps(worker, layout)
+
+
+@on(trainer=MIRROR, worker={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 1_000_000}})
+async def test_small_model_does_not_wait_for_a_large_one(start, trainer, worker):
+    write(trainer, "teacher-1.bin", 60_000_000)
+    await trio.sleep(10)
+    write(trainer, "policy-1.bin", 9_000_000)
+    await trio.sleep(30)
+    assert tree(worker) == ["policy-1.bin"]
