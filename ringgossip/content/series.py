@@ -14,6 +14,7 @@ Numbers below that component count the files of one checkpoint, such as its rank
 
 import re
 from functools import lru_cache
+from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from ringgossip.content.order import VARYING, pattern_of
@@ -23,7 +24,7 @@ _STEP_LABEL: Final = re.compile(
     re.IGNORECASE,
 )
 _OTHER_LABEL: Final = re.compile(
-    r"(?<![a-z])(run|exp|experiment|seed|trial|job|fold|rank|shard|part|states?|of)[-_=]$", re.IGNORECASE
+    r"(?<![a-z])(run|exp|experiment|seed|trial|job|fold|rank|shard|part|states?|of)[-_=]?$", re.IGNORECASE
 )
 _SHARD_SUFFIX: Final = re.compile(r"-of-\d|(_\d+)?\.distcp$")
 _LONG_NUMBER: Final = 6  # digits, as in a date or a time of day
@@ -56,6 +57,19 @@ def series_of(name: str) -> str:
     return numbering_of(name).series
 
 
+def possible_series(name: str) -> str:
+    """Return the series that a path would have if a number inside a word were its step, as in `net5.pt`.
+
+    The path cannot show that, since `square8.pt` looks the same. The caller needs further evidence.
+    """
+    numbering = numbering_of(name)
+    components = re.findall(r"[^/]+/?", name)
+    for index in reversed(range(0 if numbering.step else len(components))):
+        if numbers := list(filterfalse(_is_of_run_or_shard, VARYING.finditer(components[index]))):
+            return _numbering(components, index, numbers).series
+    return numbering.series
+
+
 def _labelled_step(component: str) -> list[re.Match[str]]:
     """Return the numbers that make up a labelled step; none if the component has no such step.
 
@@ -78,14 +92,19 @@ def _is_labelled(number: re.Match[str]) -> bool:
     return _STEP_LABEL.search(number.string[: number.start()]) is not None
 
 
+def _is_of_run_or_shard(number: re.Match[str]) -> bool:
+    is_labelled = _OTHER_LABEL.search(number.string[: number.start()])
+    return bool(is_labelled or _SHARD_SUFFIX.match(number.string, number.end()))
+
+
 def _is_bare(number: re.Match[str]) -> bool:
     """Return whether a number is neither part of a word, as in `2p`, nor that of a run, rank or shard."""
-    before = number.string[: number.start()]
-    after = number.string[number.end() :]
-    if _OTHER_LABEL.search(before) or _SHARD_SUFFIX.match(after):
+    if _is_of_run_or_shard(number):
         return False
     if not number[0].isdigit() or len(number[0]) >= _LONG_NUMBER:
         return True  # an id, a score or a time
+    before = number.string[: number.start()]
+    after = number.string[number.end() :]
     return not (before[-1:].isalpha() or after[:1].isalpha())
 
 

@@ -40,7 +40,7 @@ class Deletion:
     was_held: bool
     # The burst of changes in which it was deleted, even if that wrote no file; None if the peer was down.
     save: Save | None
-    replaced_by: list[Record] = field(default_factory=list)  # successors found by size, not by name
+    replaced_by: list[Record] = field(default_factory=list)  # successors that begin a new series
     is_of_several_saves: bool = False  # A checkpoint and its successor were deleted together, as by `rm -r`.
 
     def is_of(self, listed: Record) -> bool:

@@ -10,6 +10,7 @@ from typing import Final
 
 from ringgossip.content.order import folders_above, pattern_of, position
 from ringgossip.content.record import Record
+from ringgossip.content.series import series_of
 
 _NEW_FOLDER_MS: Final = 60_000  # milliseconds for which a folder is new
 
@@ -19,6 +20,7 @@ class Additions:
 
     def __init__(self) -> None:
         self.times: dict[str, int] = {}  # in Unix milliseconds, the same for all files of a save
+        self.series_times: dict[str, int] = {}  # when each series got its first name
         self._folders: dict[str, int] = {}  # when each folder got its first file
         self._patterns: set[tuple[str, str]] = set()  # (folder, pattern of a file in it)
 
@@ -45,13 +47,16 @@ class Additions:
         if is_new_pattern and 0 < at - self._folders.get(parent, at) < _NEW_FOLDER_MS:
             at = self._folders[parent]
         self.times[record.name] = at
+        series = series_of(record.name)
+        self.series_times[series] = min(at, self.series_times.get(series, at))
         self._patterns.add(folder_and_pattern)
         for folder in folders_above(record.name):
             self._folders[folder] = min(at, self._folders.get(folder, at))
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Forget all other names, and the folders that had only those."""
+        """Forget all other names, and the folders and series that had only those."""
         self.times = {name: at for name, at in self.times.items() if name in names}
+        self.series_times = {series: self.series_times[series] for series in map(series_of, self.times)}
         self._patterns = set(map(_pattern_in_folder, self.times))
         folders = {folder for name in names for folder in folders_above(name)}
         self._folders = {folder: at for folder, at in self._folders.items() if folder in folders}

@@ -3,9 +3,8 @@
 A trainer saves `step-6.pt` and deletes `step-5.pt`. After such a rotation, the old name should expire
 everywhere. After `rm -r`, or a save that was killed halfway, the other nodes must keep their copies.
 
-`step-6.pt` is the successor because it is later and has the same pattern. If no names match, later files with
-nearly as many bytes can be the successors. Files that were saved together and deleted together get one
-`Replacement`, whose `ReplacementState` says how far their successors have got.
+Files that were saved together and deleted together get one `Replacement`, whose `ReplacementState` says how
+far their successors have got.
 
 This module gathers the facts: `settling.seen` has the files in the folder, and `absences.deleted` the
 deletions, each with the save during which it happened (None if the peer was down). `replacing.py` finds the
@@ -20,11 +19,12 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import pattern_of
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
+from ringgossip.content.series import series_of
 from ringgossip.content.steps import Step
-from ringgossip.folders.mirror.absences import GRACE, Absences
+from ringgossip.folders.mirror.absences import GRACE, Absences, Deletion
 from ringgossip.folders.mirror.additions import Additions
 from ringgossip.folders.mirror.joint_steps import step_of_deleted, with_other_machines
-from ringgossip.folders.mirror.replacing import File, LaterSaves, Replacement, ReplacementState
+from ringgossip.folders.mirror.replacing import File, NewSave, Replacement, ReplacementState, Successors
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.settling import Seen, Settling
 from ringgossip.kinds import KINDS
@@ -67,16 +67,12 @@ class DeletionPolicy:
         return verdicts
 
     def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Replacement]:
-        """Group the deleted records, and yield a verdict for each group.
-
-        Successors are sought by pattern first. If the folder has none, the save that deleted the group may
-        replace it by bytes, as when each checkpoint has an unrelated name. That is tried `GRACE` seconds
-        after the deletion, once all files of that save are published.
-        """
+        """Group the deleted records, and yield a verdict for each group."""
         present = filter(None, (self._record_on_disk(settling, name) for name in settling.seen))
         files = {record.name: self._file(record) for record in (*present, *deleted)}
-        # `adds_up`: a data set may be replaced by the files of many later saves together, unlike a model.
-        later = LaterSaves(files.values(), adds_up=self._share.kind != "models")
+        is_data = self._share.kind != "models"
+        successors = Successors(files.values(), is_data=is_data)
+
         # A folder that changed while the peer was down may be from a backup, and so older than what it lacks.
         # For such deletions, the files that were there at startup (`preexisting`) are no successors.
         was_down = any(self._absences.deleted[record.name].save is None for record in deleted)
@@ -85,45 +81,77 @@ class DeletionPolicy:
             for name, file in files.items()
             if name not in settling.seen or not settling.seen[name].preexisting
         )
-        since_start = LaterSaves(saved if was_down else (), adds_up=self._share.kind != "models")
+        since_start = Successors(saved if was_down else (), is_data=is_data)
         # By author, the save that added them, and the save that deleted them. `moment` is 0, except in a
         # folder that is never quiet: that has one endless save, so the time of deletion separates groups.
         groups: dict[tuple[str, int, Save | None, float], list[File]] = {}
         for record in deleted:
             file, deletion = files[record.name], self._absences.deleted[record.name]
             groups.setdefault((record.origin, file.added_at, deletion.save, deletion.moment), []).append(file)
+        latest = self._latest_by_series(settling)
         for (_author, _added_at, save, _moment), gone in groups.items():
-            verdict = (since_start if save is None else later).by_pattern(gone)
+            verdict = (since_start if save is None else successors).later_in_series(gone)
             deletion = self._absences.deleted[gone[0].record.name]
-            has_successors_in_folder = verdict.state <= ReplacementState.SUCCESSOR_UNSENT
-            if has_successors_in_folder or save is None:
+            if verdict.state <= ReplacementState.SUCCESSOR_UNSENT or now < deletion.at + GRACE:
                 yield verdict
                 continue
-            # Remember the successors in `replaced_by`: the program may delete them before they are uploaded.
-            is_search_due = not deletion.replaced_by and now >= deletion.at + GRACE
-            if is_search_due and save.files.keys() <= files.keys():
-                candidates = map(files.__getitem__, _may_replace_by_bytes(settling, save, verdict.records))
-                # `lacking` are the usual files without which that save was sent; it may have been killed.
-                deletion.replaced_by = later.by_bytes(gone, candidates, save.lacking)
-            yield self._by_bytes(verdict, deletion.replaced_by) if deletion.replaced_by else verdict
 
-    def _by_bytes(self, verdict: Replacement, successors: list[Record]) -> Replacement:
-        """Return the verdict for files whose `successors` were found by size and not by pattern."""
+            # Remember a new series: the program may delete its first checkpoint before that is uploaded.
+            for new_save in () if deletion.replaced_by else self._new_saves(settling, deletion, files):
+                deletion.replaced_by = deletion.replaced_by or successors.in_new_save(gone, new_save)
+            if deletion.replaced_by:
+                yield self._replaced_by(verdict, deletion.replaced_by)._replace(is_of_series=False)
+                continue
+
+            # A trainer that keeps its best step may delete its last one first, and then save the next.
+            is_followed = any(latest.get(series_of(file.record.name), 0) > file.added_at for file in gone)
+            may_be_saving = is_followed or save is None or now < deletion.at + LONGEST_WAIT
+            if not may_be_saving and (earlier := successors.earlier_in_series(gone)):
+                verdict = self._replaced_by(verdict, earlier)._replace(is_earlier=True)
+            yield verdict
+
+    def _new_saves(self, settling: Settling, deletion: Deletion, files: dict[str, File]) -> Iterator[NewSave]:
+        """Yield the save that deleted a file, and the latest one, if they are whole and published."""
+        if deletion.save is None and self._share.kind != "models":
+            return  # The disk with the data may not have been mounted at the start.
+        for save in filter(None, dict.fromkeys([deletion.save, self._current_save])):
+            if save.truncated or not save.files.keys() <= files.keys():
+                continue
+            began_at = max(save.began_at, deletion.at - LONGEST_WAIT)
+            yield NewSave(
+                files=[files[name] for name in save.files if name in settling.seen],
+                lacking=save.lacking,
+                deleted_at=self._milliseconds(deletion.at - GRACE),
+                began_at=self._milliseconds(began_at) if save is deletion.save else None,
+            )
+
+    def _milliseconds(self, time: float) -> int:
+        return int(1000 * self._query.wall(time))
+
+    def _replaced_by(self, verdict: Replacement, successors: list[Record]) -> Replacement:
         current = (self._query.record(record.key) or record for record in successors)
         is_copied = all(record.attrs.expired or self.is_copied(record) for record in current)
         state = ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT
-        return Replacement(verdict.records, state, successors, is_by_pattern=False)
+        return Replacement(verdict.records, state, successors)
+
+    def _latest_by_series(self, settling: Settling) -> dict[str, float]:
+        """Return when each series in the folder last got a name. An unpublished one is later than all."""
+        latest: dict[str, float] = {}
+        for name in settling.seen:
+            added_at = math.inf if settling.why_withheld(name) else self._additions.times.get(name, math.inf)
+            latest[series_of(name)] = max(added_at, latest.get(series_of(name), 0))
+        return latest
 
     def _file(self, record: Record) -> File:
-        """Return the facts about a record that `LaterSaves` needs, noting when it was added if it is new."""
+        """Return the facts about a record that `Successors` needs, noting when it was added if it is new."""
         self._additions.note(record)
         return File(
             record=record,
             added_at=self._additions.times[record.name],
             home=self._additions.home_of(record.name),
+            series_began_at=self._additions.series_times[series_of(record.name)],
             is_deleted=record.name in self._absences.deleted,
             is_copied=self.is_copied(record),
-            excluded_bytes=self._absences.excluded_bytes.get(record.name, 0),
         )
 
     def _mark_several_saves(self, verdicts: list[Replacement]) -> None:
@@ -143,20 +171,16 @@ class DeletionPolicy:
         """Return the deleted checkpoints that are followed only by incomplete or truncated ones.
 
         A trainer deletes step 5 to make room, and is killed while it writes step 6. Step 5 has no successor,
-        yet a later file has its pattern. It is the checkpoint to resume from.
+        yet a later file is of its series. It is the checkpoint to resume from.
         """
         last = [verdict.records for verdict in verdicts if verdict.state is ReplacementState.NO_SUCCESSOR]
         if not last:
             return []
-        latest: dict[str, float] = {}  # by pattern
-        for name in settling.seen:
-            # A file that is refused or held back, as a truncated one is, counts as later than all.
-            added_at = math.inf if settling.why_withheld(name) else self._additions.times.get(name, 0)
-            latest[pattern_of(name)] = max(added_at, latest.get(pattern_of(name), 0))
+        latest = self._latest_by_series(settling)
         return [
             record
             for records in last
-            if any(latest.get(pattern_of(old.name), 0) > self._additions.times[old.name] for old in records)
+            if any(latest.get(series_of(old.name), 0) > self._additions.times[old.name] for old in records)
             for record in records
         ]
 
@@ -266,7 +290,7 @@ class DeletionPolicy:
         checkpoints at once.
         """
         deletion = self._absences.deleted[verdict.records[0].name]
-        if deletion.save is None or self._was_killed(settling, deletion.save, verdict):
+        if deletion.save is None or verdict.is_earlier or self._was_killed(settling, deletion.save, verdict):
             return True
         if deletion.save.files or deletion.save.sent:
             return False
@@ -322,18 +346,6 @@ class DeletionPolicy:
             if is_this_file and not self._query.unlisted(record):
                 return record
         return None
-
-
-def _may_replace_by_bytes(settling: Settling, save: Save, deleted: list[Record]) -> list[str]:
-    """Return the files of `save` whose bytes count towards replacing the `deleted` ones.
-
-    If a deleted name has a number or id, only new names count. A trainer may delete `step-5` to make room
-    while it overwrites `last`, and that does not make `last` its successor.
-    """
-    names = [name for name in save.files if name in settling.seen]
-    if all(pattern_of(record.name) == record.name for record in deleted):
-        return names
-    return [name for name in names if settling.seen[name].first_found >= save.began_at]
 
 
 def _like_deleted(names: Iterable[str], verdict: Replacement) -> list[str]:

@@ -50,7 +50,6 @@ class Decisions(NamedTuple):
 
     ends: list[tuple[Record, VersionAttributes]]  # names to expire, each with the attributes of its tombstone
     releases: list[Record]  # versions of which our own copy goes
-    warning: str = ""  # for the log
 
 
 class Mirror:
@@ -113,8 +112,7 @@ class Mirror:
         deleted = self.absences.deleted_records() + self.absences.deleted_deliveries(now)
         if not self.may_hold_space:  # This is no mirror, or no deletion is left to decide.
             return Decisions(ends=[], releases=[])
-        decisions = self._decide(settling, deleted, now, free)
-        return decisions._replace(warning=self._report.new_warning(settling, save or Save(), now))
+        return self._decide(settling, deleted, now, free)
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         """Apply the table at the top to the `deleted` records, and note for `status` why any of them stay.
@@ -225,7 +223,7 @@ def _tombstone_attrs(record: Record, verdict: Replacement, *, is_rotation: bool)
     Other nodes keep the last rotated checkpoint for a rollback, until the next rotation displaces it. Any
     other deletion may be a mistake, so it is marked `BY_NOTHING`, and later deletions do not displace it.
     """
-    how = Replaced.BY_PATTERN if verdict.is_by_pattern else Replaced.BY_OTHER_NAMES
+    how = Replaced.BY_PATTERN if verdict.is_of_series else Replaced.BY_OTHER_NAMES
     successors = verdict.successors[:MAX_NAMED]
     return tombstone_attrs(record, how if is_rotation else Replaced.BY_NOTHING, successors)
 

@@ -12,10 +12,8 @@ from typing import Final
 
 from ringgossip._base.text import command_for, quoted
 from ringgossip.config import ShareFolder
-from ringgossip.content.record import Record
 from ringgossip.folders.mirror.absences import Absences
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
-from ringgossip.folders.mirror.save import LONGEST_WAIT, Save
 from ringgossip.folders.sharing.checkpoint_folders import PARTLY_DELETED
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.problems import Problem, problem
@@ -43,7 +41,6 @@ class MirrorReport:
         self._absences = absences
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._partly_deleted: list[str] = []  # checkpoint folders
-        self._logged: set[Record] = set()  # the deleted versions that `new_warning` has covered
 
     def begin_pass(self, settling: Settling) -> None:
         """Forget the reasons of the last pass."""
@@ -55,31 +52,6 @@ class MirrorReport:
         is_usual = reason == REASONS[ReplacementState.SUCCESSOR_UNSENT]
         if now >= self._absences.deleted_at(verdict) + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
             self._held.setdefault(reason, []).extend(record.name for record in verdict.records)
-
-    def new_warning(self, settling: Settling, save: Save, now: float) -> str:
-        """Return a line for the log if more deleted files have stayed without a successor; else "".
-
-        A user empties `final/`, and saves a small adapter there. Readers would load it on top of the deleted
-        weights. `save` is the latest one. While it is unsent or truncated, readers may need the old files.
-        Call this at the end of a pass.
-        """
-        deleted = self._absences.deleted
-        self._logged &= {deletion.record for deletion in deleted.values()}
-        states = filter(None, map(settling.seen.get, save.files))
-        if save.truncated or any(seen.done != seen.signature for seen in states):
-            return ""
-        # A trainer may delete step 5, and then take a while to write step 6 under a temporary name.
-        deleted_before = max(save.sent_at, now - LONGEST_WAIT)
-        held = (name for name in self._held.get(_UNREPLACED, ()) if name in deleted)
-        names = [name for name in held if deleted[name].at <= deleted_before]
-        records = {deleted[name].record for name in names}
-        if records <= self._logged:
-            return ""
-        self._logged |= records
-        return (
-            f"readers still have files that were deleted from {self._share.folder}, because {_UNREPLACED}, "
-            f"and may mix them with newer ones: {_some(names)}; if you need none of them, {self._remedy()}"
-        )
 
     def problems(self) -> list[Problem]:
         """Return what a mirror keeps although its folder lacks it, or what piles up under a plain share."""

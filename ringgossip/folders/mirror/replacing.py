@@ -1,28 +1,39 @@
-"""Find the files that replace those deleted from a mirrored folder: rule 5 of `mirror-rules.md`.
+"""Find what stands in for the files deleted from a mirrored folder: rule 5 of `mirror-rules.md`.
 
-A trainer saves `step-5/rank0.pt` and `step-5/rank1.pt`, and later deletes both. The other nodes must keep
-them until they have successors, which are found in two ways:
+A trainer deletes `step-5/rank0.pt` and `step-5/rank1.pt`. The other nodes must keep them until the folder has
+*successors*, so that no reader loses its last checkpoint. These are, in order of preference:
 
-- By pattern. A later save must add as many files of each pattern, so `step-6/rank0.pt` alone is not enough.
-- By bytes, for unrelated names such as `otter.pt` and `heron.pt`. The save that deleted the files must be
-  complete, and have nine tenths of their bytes.
+1. A later checkpoint of the series, with a counterpart for each file: `step-6/rank0.pt` alone is not enough.
+2. A save that begins a new series in their place, as an adapter does in an emptied `final/`.
+3. An earlier checkpoint of the series, as when a user has deleted the steps that diverged.
 
-A successor must be in the same folder or in a new one, so one seed of a sweep does not replace another. A
-data set is written in many saves, so for other kinds than models all later saves count together (`adds_up`).
+A file that is no checkpoint, such as `notes.txt`, goes with any save into its folder. Sizes play no part.
+Data is written in many saves, so for other kinds than models all later files count
+together, and any new save will do.
 
 `gone` is always a group of files that were saved together and deleted together.
 """
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import IntEnum, auto
 from heapq import merge
-from typing import NamedTuple
+from posixpath import splitext
+from typing import Final, NamedTuple
 
+from ringgossip.content.markers import is_marker
+from ringgossip.content.named_paths import is_pointer_name
 from ringgossip.content.order import folders_above, pattern_of, position
-from ringgossip.content.parts import BULK, is_thinner
+from ringgossip.content.parts import is_text, is_thinner
 from ringgossip.content.record import Record
+from ringgossip.content.saves import is_same_save
+from ringgossip.content.series import numbering_of, possible_series, series_of
+from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.folders.mirror.expected_files import Shape, shape_of
+from ringgossip.folders.sharing.early import has_checkpoint_suffix
+
+_EVIDENCE: Final = 3  # names, each written once, which show that the number in which they differ is a step
 
 
 class ReplacementState(IntEnum):
@@ -40,9 +51,9 @@ class File(NamedTuple):
     record: Record
     added_at: int  # when its name first appeared, in Unix milliseconds; the same for all files of a save
     home: str  # the deepest folder above it that is older than its save; it replaces only files below that
+    series_began_at: int = 0  # when the first name of its series appeared
     is_deleted: bool = False
     is_copied: bool = False  # Another node or the bucket has it.
-    excluded_bytes: int = 0  # of the files in a folder that `exclude:` leaves out of its successors
 
 
 class Replacement(NamedTuple):
@@ -51,104 +62,222 @@ class Replacement(NamedTuple):
     records: list[Record]
     state: ReplacementState
     successors: list[Record]  # of the nearest save, so that a slow reader can follow them; the largest first
-    is_by_pattern: bool = True
+    is_of_series: bool = True  # False if the successors begin a new series
+    is_earlier: bool = False  # The successors are older than the deleted files.
+
+
+class NewSave(NamedTuple):
+    """A published save that was made with or after a deletion. Times are Unix milliseconds."""
+
+    files: list[File]
+    lacking: Shape  # the usual files that it lacks
+    deleted_at: int  # a moment before the deletion
+    began_at: int | None = None  # set if it is the save that deleted the files
 
 
 class _Index:
-    """Some files of a mirror, by pattern and by the save that added them."""
+    """Some files of a mirror, by series and by the save that added them."""
 
-    def __init__(self, files: Iterable[File], *, adds_up: bool) -> None:
-        self._adds_up = adds_up
-        self._by_pattern: dict[str, list[File]] = {}
+    def __init__(self, files: Iterable[File], series: dict[Record, str], *, is_data: bool) -> None:
+        self._series = series
+        self._is_data = is_data
+        self._by_series: dict[str, list[File]] = {}
         self._saves: dict[tuple[str, int], list[File]] = {}
         for file in files:
-            self._by_pattern.setdefault(pattern_of(file.record.name), []).append(file)
-            self._saves.setdefault((file.record.origin, file.added_at), []).append(file)
+            self._by_series.setdefault(series[file.record], []).append(file)
+            self._saves.setdefault(_save_of(file), []).append(file)
 
-    def successors(self, gone: list[File]) -> list[Record]:
+    def later(self, gone: list[File]) -> list[Record]:
         """Return one file for each deleted one, from the nearest later saves that have enough; else none.
 
-        If no single save has them all, each pattern may come from a different one: a program may add
+        If no single save has them all, each series may come from a different one: a program may add
         `best-6.pt` after the rest of step 6 was sent. Several interrupted saves still do not pass for a
         complete one, because they all lack the files that are written last.
         """
-        if matching := self._in_one_save(gone):
+        if matching := self._in_later_save(gone):
             return matching
-        by_pattern: dict[str, list[File]] = {}
+        by_series: dict[str, list[File]] = {}
         for file in gone:
-            by_pattern.setdefault(pattern_of(file.record.name), []).append(file)
-        parts = list(map(self._in_one_save, by_pattern.values())) if len(by_pattern) > 1 else []
+            by_series.setdefault(self._series[file.record], []).append(file)
+        parts = list(map(self._in_later_save, by_series.values())) if len(by_series) > 1 else []
         return [record for part in parts for record in part] if all(parts) else []
 
-    def _in_one_save(self, gone: list[File]) -> list[Record]:
-        """Return a successor for each deleted file, from the nearest save that has them all; else none.
+    def earlier(self, gone: list[File]) -> list[Record]:
+        """Return a counterpart for each deleted file, from the last checkpoint that has them all."""
+        checkpoints = set(map(_checkpoint_of, gone))
+        for save in dict.fromkeys(map(_save_of, reversed(min(self._of_series(gone), key=len)))):
+            others = (file for file in self._saves[save] if _checkpoint_of(file) not in checkpoints)
+            if matching := self._matching(gone, others):
+                return matching
+        return []
 
-        With `adds_up`, they may come from any number of later saves.
-        """
+    def _of_series(self, gone: list[File]) -> list[list[File]]:
+        names = dict.fromkeys(self._series[file.record] for file in gone)
+        return [self._by_series.get(name, []) for name in names]
+
+    def _in_later_save(self, gone: list[File]) -> list[Record]:
         added_at = gone[0].added_at
-        by_pattern = [
-            self._by_pattern.get(pattern, []) for pattern in shape_of(file.record.name for file in gone)
-        ]
-        if self._adds_up:
-            return _matching(gone, merge(*(_after(files, added_at) for files in by_pattern), key=_added_at))
-        tried = set()
+        if self._is_data:
+            later = merge(*(_after(files, added_at) for files in self._of_series(gone)), key=_added_at)
+            return self._matching(gone, later)
+
         # Steps 5 and 6 get the same `added_at` if they are saved only seconds apart. The `- 1` includes that
-        # time, and `_follows` then orders them. A matching save has every pattern, so it is enough to try the
+        # time, and `_follows` then orders them. A matching save has every series, so it is enough to try the
         # saves that have the rarest one.
-        for file in _after(min(by_pattern, key=len), added_at - 1):
-            if (save := (file.record.origin, file.added_at)) not in tried:
+        tried = set()
+        for file in _after(min(self._of_series(gone), key=len), added_at - 1):
+            if (save := _save_of(file)) not in tried:
                 tried.add(save)
                 later = (new for new in self._saves[save] if new.added_at > added_at or _follows(new, gone))
-                if matching := _matching(gone, later):
+                if matching := self._matching(gone, later):
                     return matching
         return []
 
+    def _matching(self, gone: list[File], others: Iterable[File]) -> list[Record]:
+        """Return one other file of the same series for each deleted one; none unless there are enough."""
+        unmatched: dict[str, list[Record]] = {}
+        for file in gone:
+            unmatched.setdefault(self._series[file.record], []).append(file.record)
 
-class LaterSaves:
+        matching = []
+        for new in others:
+            candidates = unmatched.get(self._series[new.record], [])
+            fitting = (at for at, old in enumerate(candidates) if _may_replace(new, old))
+            if (at := next(fitting, None)) is not None:
+                del candidates[at]
+                matching.append(new.record)
+            if len(matching) == len(gone):
+                return matching
+        return []
+
+
+class Successors:
     """The files of one mirror, as successors of those that were deleted."""
 
-    def __init__(self, files: Iterable[File], *, adds_up: bool) -> None:
-        self._adds_up = adds_up
-        self._files = sorted(files, key=_added_at)
-        self._all = _Index(self._files, adds_up=adds_up)
-        self._present = _Index((file for file in self._files if not file.is_deleted), adds_up=adds_up)
-        self._copied = _Index((file for file in self._files if file.is_copied), adds_up=adds_up)
+    def __init__(self, files: Iterable[File], *, is_data: bool) -> None:
+        self._is_data = is_data
+        ordered = sorted(files, key=_added_at)
+        self._in_folder = [file for file in ordered if not file.is_deleted]
+        deleted = (file.record for file in ordered if file.is_deleted)
+        self._deleted_weights = list(filter(_may_be_weights, deleted))
+        records = [file.record for file in ordered]
+        self._series = (
+            {record: pattern_of(record.name) for record in records} if is_data else _series(records)
+        )
+        self._lengths = Counter(self._series.values())
+        self._all = _Index(ordered, self._series, is_data=is_data)
+        self._present = _Index(self._in_folder, self._series, is_data=is_data)
+        self._copied = _Index((file for file in ordered if file.is_copied), self._series, is_data=is_data)
 
-    def by_pattern(self, gone: list[File]) -> Replacement:
-        """Judge deleted files by the names of later ones.
+    def later_in_series(self, gone: list[File]) -> Replacement:
+        """Judge deleted files by the later checkpoints of their series.
 
         They are `REPLACED` if successors are in the folder, and successors have a copy elsewhere. These need
         not be the same: on a slow link, step 6 may be copied but already deleted, and step 7 not yet copied.
         """
         records = [file.record for file in gone]
-        nearest = _largest_first(self._all.successors(gone))
-        if not self._present.successors(gone):
+        nearest = _largest_first(self._all.later(gone))
+        if not self._present.later(gone):
             state = ReplacementState.SUCCESSOR_DELETED if nearest else ReplacementState.NO_SUCCESSOR
-        elif self._copied.successors(gone):
+        elif self._copied.later(gone):
             state = ReplacementState.REPLACED
         else:
             state = ReplacementState.SUCCESSOR_UNSENT
         return Replacement(records, state, nearest)
 
-    def by_bytes(self, gone: list[File], saved: Iterable[File], lacking: Shape) -> list[Record]:
-        """Return the files that replace deleted ones whose names show no successor; none if none do.
+    def earlier_in_series(self, gone: list[File]) -> list[Record]:
+        """Return the files of the checkpoint that is the newest now that `gone` are deleted; else none.
 
-        `saved` are files of the save that deleted them. `lacking` counts the files that earlier saves usually
-        had, and that this one lacks.
+        `board_8.pt` is no earlier checkpoint of `board_19.pt`, so a number without a label needs evidence.
         """
-        added_at = gone[0].added_at
-        if self._adds_up:
-            saved = _after(self._files, added_at)
-        later = (file for file in saved if not file.is_deleted and file.record.attrs.published_at > added_at)
-        beside = [file.record for file in later if gone[0].record.name.startswith(file.home)]
+        largest = max(gone, key=lambda file: file.record.size).record
+        is_step = numbering_of(largest.name).is_labelled or self._lengths[self._series[largest]] >= _EVIDENCE
+        return _largest_first(self._present.earlier(gone)) if is_step and not self._is_data else []
+
+    def in_new_save(self, gone: list[File], save: NewSave) -> list[Record]:
+        """Return the files of a save that takes the place of deleted ones under other names; else none."""
+        later = [file for file in save.files if file.record.attrs.published_at > gone[0].added_at]
+        if self._is_data:
+            return _largest_first([file.record for file in later])
+
         old = shape_of(file.record.name for file in gone)
+        new = shape_of(file.record.name for file in later)
         # The save may lack only patterns of the deleted files, as when the program has changed its names. And
-        # it must not be just a subset of their patterns, which is what a killed save looks like.
-        is_complete = lacking.keys() <= old.keys() and not shape_of(new.name for new in beside) <= old
-        # `BULK` is nine tenths: the rest of a checkpoint is results and notes, which come and go.
-        old_bytes = sum(file.record.size - file.excluded_bytes for file in gone)
-        has_bytes = sum(new.size for new in beside) >= BULK * old_bytes
-        return _largest_first(beside) if has_bytes and (is_complete or self._adds_up) else []
+        # it must not have just some of those, which is what a killed save looks like.
+        if not save.lacking.keys() <= old.keys() or new < old:
+            return []
+        largest = max(gone, key=lambda file: file.record.size)
+        if not any(_may_be_weights(file.record) for file in gone):
+            return self._beside(largest.record, later)
+        weights = [file for file in later if _is_like_weights(file.record, largest.record)]
+        if any(self._takes_place(file, largest, save) for file in weights):
+            return _largest_first([file.record for file in later])
+        return []
+
+    def _beside(self, old: Record, saved: list[File]) -> list[Record]:
+        """Return the `saved` files in the folder of a deleted file that is no checkpoint, such as a config.
+
+        It stays for as long as deleted weights in that folder do, because they may need it.
+        """
+        folder = "".join(folders_above(old.name)[-1:])
+        if any(weights.name.startswith(folder) for weights in self._deleted_weights):
+            return []
+        return _largest_first([file.record for file in saved if file.record.name.startswith(folder)])
+
+    def _takes_place(self, new: File, old: File, save: NewSave) -> bool:
+        """Return whether `new` begins a series where that of `old` was.
+
+        A second job that goes on saving into the same folder begins nothing.
+        """
+        is_alike = pattern_of(new.record.name) == pattern_of(old.record.name)
+        if is_alike and is_thinner(new.record, old.record):
+            return False
+        is_new = new.series_began_at >= save.deleted_at
+        if is_new and self._was_emptied(old.record, new.record, save.deleted_at):
+            return True
+        # A program rotates names that form no series, such as `otter.pt` and `heron.pt`.
+        if old.series_began_at < old.added_at or not old.record.name.startswith(new.home):
+            return False
+        if is_alike:
+            return is_new
+        return save.began_at is not None and new.series_began_at >= save.began_at
+
+    def _was_emptied(self, old: Record, new: Record, deleted_at: int) -> bool:
+        """Return whether the deletion left no checkpoint in the innermost folder that has both files."""
+        above_both = [folder for folder in folders_above(old.name) if new.name.startswith(folder)]
+        folder = "".join(above_both[-1:])
+        beside = (file.record for file in self._in_folder if file.record.name.startswith(folder))
+        return not any(
+            other.attrs.published_at < deleted_at and _is_like_weights(other, old) for other in beside
+        )
+
+
+def _series(records: list[Record]) -> dict[Record, str]:
+    """Return each file's series. A number without a label is no step if its file is overwritten."""
+    once = {record for record in records if record.sequence == record.attrs.since + 1 or record.is_folder}
+    possible = Counter(possible_series(record.name) for record in once)
+    series = {}
+    for record in records:
+        if record in once and possible[possible_series(record.name)] >= _EVIDENCE:
+            series[record] = possible_series(record.name)
+        elif record in once or numbering_of(record.name).is_labelled:
+            series[record] = series_of(record.name)
+        else:
+            series[record] = record.name
+    return series
+
+
+def _may_be_weights(record: Record) -> bool:
+    """Return False for what only accompanies a checkpoint: text, checksums, pointers and markers."""
+    name = record.name
+    return not (is_text(name) or name.endswith(CHECKSUMS) or is_pointer_name(name) or is_marker(record))
+
+
+def _is_like_weights(record: Record, old: Record) -> bool:
+    """Return whether a file is a checkpoint by its looks, unlike the script with which a run begins."""
+    has_same_suffix = splitext(record.name)[1] == splitext(old.name)[1]
+    is_named_so = has_checkpoint_suffix(record.name) or numbering_of(record.name).is_labelled
+    return _may_be_weights(record) and (record.is_folder or has_same_suffix or is_named_so)
 
 
 def _largest_first(records: list[Record]) -> list[Record]:
@@ -157,6 +286,14 @@ def _largest_first(records: list[Record]) -> list[Record]:
 
 def _added_at(file: File) -> int:
     return file.added_at
+
+
+def _save_of(file: File) -> tuple[str, int]:
+    return file.record.origin, file.added_at
+
+
+def _checkpoint_of(file: File) -> tuple[object, ...]:
+    return numbering_of(file.record.name).step or _save_of(file)
 
 
 def _after(files: list[File], added_at: int) -> Iterator[File]:
@@ -171,37 +308,14 @@ def _follows(file: File, gone: list[File]) -> bool:
     return all(position(file.record) > position(old.record) for old in gone)
 
 
-def _matching(gone: list[File], later: Iterable[File]) -> list[Record]:
-    """Return one later file of the same pattern for each deleted one; none unless there are enough."""
-    unmatched: dict[str, list[Record]] = {}
-    for file in gone:
-        unmatched.setdefault(pattern_of(file.record.name), []).append(file.record)
-    matching = []
-    for new in later:
-        candidates = unmatched.get(pattern_of(new.record.name), [])
-        fitting = (at for at, old in enumerate(candidates) if _may_replace(new, old))
-        if (at := next(fitting, None)) is not None:
-            del candidates[at]
-            matching.append(new.record)
-        if len(matching) == len(gone):
-            return matching
-    return []
-
-
 def _may_replace(new: File, old: Record) -> bool:
-    """Return whether `new` can be the successor of `old`, which has the same pattern.
+    """Return whether `new` can stand in for `old`, which is of the same series.
 
     `old` must be below the home of `new`. If they are folders that are one artifact each, `new` must not lack
     files that `old` has.
     """
-    # A program is killed after `rank0.pt`, restarts, and saves both ranks. `rank1.pt` has the same pattern
+    # A program is killed after `rank0.pt`, restarts, and saves both ranks. `rank1.pt` is of the same series
     # and was added later, but is part of the same checkpoint. If both are deleted, it is no successor.
-    if new.is_deleted and _were_sent_together(new.record, old):
+    if new.is_deleted and is_same_save(new.record, old):
         return False
     return old.name.startswith(new.home) and not is_thinner(new.record, old)
-
-
-def _were_sent_together(record: Record, other: Record) -> bool:
-    """Return whether two records were published in one batch. `partners` is empty for a file sent alone."""
-    is_simultaneous = (record.origin, record.attrs.published_at) == (other.origin, other.attrs.published_at)
-    return is_simultaneous and bool(record.attrs.partners)

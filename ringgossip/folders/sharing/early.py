@@ -66,10 +66,15 @@ class _Trial:
     has_failed: bool = False
 
 
+def has_checkpoint_suffix(name: str) -> bool:
+    """Return whether a file is named as weights or arrays usually are."""
+    return _FINAL.fullmatch(basename(name)) is not None
+
+
 def is_candidate(name: str) -> bool:
     """Return whether a file with this name can be finished early."""
     file = basename(name)
-    if _FINAL.fullmatch(file) is None:
+    if not has_checkpoint_suffix(file):
         return False  # This includes `best.pth.new`, logs and databases.
     return _TEMPORARY.search(name) is None and _SHARD.search(file) is None
 

@@ -151,8 +151,6 @@ class SharedNames:
                 engine.perform(engine.core.expire(record, tombstone, now))
             for record in decisions.releases:
                 engine.perform(engine.core.release_rotated(record, now))
-        if decisions.warning:
-            log.warning("%s", decisions.warning)
         for record in filter(engine.store.is_users_file, self.mirror.stranded):
             await workers.call(partial(engine.store.rescue, record))
         if self.mirror.is_tight != bool(self._tight):

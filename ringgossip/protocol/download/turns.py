@@ -19,10 +19,10 @@ from typing import Final
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.content.order import Position, numbers, pattern_of, position
+from ringgossip.content.order import Position, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
-from ringgossip.content.series import numbering_of, series_of
+from ringgossip.content.series import numbering_of, possible_series, series_of
 from ringgossip.protocol.core import NEVER
 
 _SHORT_TURN: Final = 1.0  # seconds
@@ -229,14 +229,10 @@ def _series_name(record: Record) -> str | None:
         return None  # `board_8.pt` and `board_19.pt` are no steps.
     if numbering.step:
         return series_of(numbering.checkpoint)
-    if numbers(record.name) and not _has_alike_partner(record):
-        # `net5.pt` may be a step too. If it is another model, a small one must not wait for a large one.
-        return f"{pattern_of(record.name)}/{record.size.bit_length()}"
+    if (series := possible_series(record.name)) != record.name:
+        # If `net5.pt` and `net6.pt` are two models after all, a small one must not wait for a large one.
+        return f"{series}/{record.size.bit_length()}"
     return None
-
-
-def _has_alike_partner(record: Record) -> bool:
-    return pattern_of(record.name) in map(pattern_of, partners_of(record))
 
 
 def _groups(record: Record) -> list[_Group]:

@@ -39,13 +39,6 @@ async def test_files_that_have_replaced_each_other_do_not_end_as_one_folder(run:
 
 
 @on_peers()
-async def test_smaller_model_of_another_name_ends_nothing(run: Run) -> None:
-    await run.save("net-hex.pt", size=50_000)
-    await run.save("net-ring.pt", delete="net-hex.pt", size=40_000)
-    assert run.delivered() == {"net-hex.pt", "net-ring.pt"} and "net-hex.pt" in run.problem()
-
-
-@on_peers()
 async def test_run_that_starts_over_replaces_the_old_one_which_can_be_brought_back(run: Run) -> None:
     await rotate(run, [("net-800.pt", "net-900.pt")])
     await trio.sleep(70)

@@ -23,6 +23,7 @@ from ringgossip.content.order import is_mirrored, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import WholeSaves, partners_of
+from ringgossip.content.series import possible_series
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.protocol.context import Context
 
@@ -195,7 +196,9 @@ class LastCheckpoints:
             - None: this node does not want it, so its save can be complete without it.
             """
             key = like._replace(name=name)
-            newest = self._catalog.get(key)
+            # A trainer that has taken over may go back to a checkpoint of its predecessor.
+            newest = self._catalog.get(key) or self._catalog.latest(key.kind, name)
+            key = key if newest is None else newest.key
             held = sorted(self._versions.claimed_versions(key), key=lambda record: -record.sequence)
             if newest is not None and newest.withdrawn:
                 return [newest, *held]
@@ -236,6 +239,8 @@ class LastCheckpoints:
             return False
         if is_mirrored(record) and is_thinner(other, record):
             return False
+        if is_mirrored(record) and possible_series(other.name) != possible_series(record.name):
+            return False  # `hex8_4p-9.pt` is another model than `hex8_2p-8.pt`.
         # A later publication by the same author replaces `record` even if its file has an older time, unless
         # it is pinned, or has itself expired or been withdrawn.
         is_later_by_same_author = (
