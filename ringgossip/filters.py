@@ -239,11 +239,11 @@ class Exclusions:
         """Return whether this file or folder is excluded. Does not check the folders above it."""
         return bool(self._by_name.match(path.rpartition("/")[2]) or self._by_path.match(path))
 
-    def covers(self, path: str) -> bool:
-        """Return whether this file or folder, or a folder above it, is excluded."""
-        while path and not self.has(path):
+    def covers(self, path: str, below: str = "") -> bool:
+        """Return whether this file or folder is excluded, or a folder between it and the one `below`."""
+        while len(path) > len(below) and not self.has(path):
             path = path.rpartition("/")[0]
-        return bool(path)
+        return len(path) > len(below)
 
 
 def _any_of(globs: Iterable[str]) -> re.Pattern[str]:
@@ -256,3 +256,17 @@ _exclusions: Final = lru_cache(maxsize=256)(Exclusions)
 def is_excluded(name: str, exclude: tuple[str, ...]) -> bool:
     """Return whether an `exclude:` covers an artifact's name."""
     return bool(exclude) and _exclusions(exclude).covers(name.removesuffix("/"))
+
+
+class InnerExclusions(NamedTuple):
+    """An `exclude:`, applied to the entries of one folder that travels as a whole."""
+
+    exclude: tuple[str, ...] = ()
+    folders: tuple[str, ...] = ()  # its paths, without the last slash: a symlink also has its target's
+
+    def has(self, path: str) -> bool:
+        """Return whether the entry at this path inside the folder is left out."""
+        return any(_exclusions(self.exclude).covers(f"{top}/{path}", below=top) for top in self.folders)
+
+
+NOTHING_EXCLUDED: Final = InnerExclusions()

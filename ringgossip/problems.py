@@ -63,7 +63,6 @@ CODES: Final = {
     "folder_stalled": WARNING,
     "artifacts_lost": WARNING,
     "not_published": WARNING,
-    "exclude_has_no_effect": WARNING,
     "games_in_doubt": WARNING,
     "original_lost": WARNING,
     "save_in_doubt": WARNING,

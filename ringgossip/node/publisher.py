@@ -4,6 +4,7 @@ Files can be published in a batch that shares one thread handoff, one transactio
 message, which are most of the cost for tiny files. One failing file does not fail the batch.
 """
 
+import os
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -19,6 +20,7 @@ from ringgossip._base.passes import Worklist
 from ringgossip._base.paths import exists
 from ringgossip._base.text import names_text, quoted
 from ringgossip.collecting.reading import FOLDER
+from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
@@ -27,15 +29,16 @@ from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError, TimedOut, UsageError
-from ringgossip.filters import fits
+from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
+from ringgossip.folders.sharing.checkpoint_folders import is_one_version
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, TruncatedSave, Unfinished
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.pointer_texts import with_named_path
-from ringgossip.node.sharing.selection import shared_names
+from ringgossip.node.sharing.selection import excluded_inside, shared_names
 from ringgossip.node.truncated_models import Expectation, check_save
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
@@ -330,7 +333,7 @@ class Publisher:
         ):
             raise OperationFailed(f"{kind} {name} was published from {before}: {remedy}")
         readable = Path(what.reading.moved_to or what.source)
-        prepared = self._read(what, known, recycle)
+        prepared = self._read(self._with_exclusions(what), known, recycle)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             # The next save has overtaken this one. A refusal would let the other files leave without it.
@@ -347,6 +350,21 @@ class Publisher:
             prepared = replace(prepared, metadata={WHOLE_STEP: True, **prepared.metadata})
         return prepared
 
+    def _with_exclusions(self, what: Publication) -> Publication:
+        """Apply `exclude:` to a shared subfolder under its own name, also if a command publishes it.
+
+        `offload` deletes the folder, so it sends all of it or refuses. A commit's copy lacks those files.
+        """
+        if not what.name.endswith("/") or what.offloaded or what.reading.moved_to:
+            return what
+        for share in self._engine.config.share:
+            path = os.path.relpath(what.source, share.folder)
+            is_its_name = share.name_of(f"{path}/") == what.name and not path.startswith("../")
+            if share.kind == what.kind and is_its_name and _sends_folder(share, path):
+                excluded = excluded_inside(share, what.source)
+                return replace(what, reading=what.reading._replace(excluded=excluded))
+        return what
+
     def _read(self, what: Publication, known: Record | None, recycle: bool) -> Prepared:
         """Prepare a source, unless it is a truncated save that the user has not published."""
         store = self._engine.store
@@ -354,8 +372,9 @@ class Publisher:
         prepare = partial(store.prepare, what.kind, what.source, what.name, what.metadata, *how)
         if what.expected is None:
             return prepare()
+        source = Path(what.reading.moved_to or what.source)
         try:
-            parts, file_names = check_save(Path(what.reading.moved_to or what.source), what.expected)
+            parts, file_names = check_save(source, what.expected, what.reading.excluded)
         except TruncatedSave:
             if known is None or not what.expected.may_be_overridden:
                 raise
@@ -495,6 +514,13 @@ class Publisher:
             if isinstance(one, Prepared):
                 job = partial(self._engine.store.discard, one)
                 self._engine.pools.publishers.submit(job, lambda _: None, lambda _: None)
+
+
+def _sends_folder(share: ShareFolder, path: str) -> bool:
+    """Return whether an entry may send this subfolder as one version. Several may share a folder."""
+    if is_excluded(path, share.exclude):
+        return False
+    return share.commits or is_one_version(share, path, has_signs=lambda: True)
 
 
 # --- name conflicts on case-insensitive filesystems -----------------------------------------------

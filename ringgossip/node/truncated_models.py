@@ -26,9 +26,10 @@ from ringgossip.content.parts import (
 from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
+from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
 from ringgossip.folders.sharing.early import is_log
 from ringgossip.folders.sharing.reading import TruncatedSave
-from ringgossip.storage.files.folders import scan
+from ringgossip.storage.files.folders import excluded_files, scan
 
 _BLOCK_BYTES: Final = 1 << 16
 
@@ -53,18 +54,26 @@ class _Contents(NamedTuple):
     is_empty: bool = False
 
 
-def check_save(source: Path, expected: Expectation) -> tuple[bytes, bytes]:
-    """Return the attributes `parts` and `file_names` of a save, or raise `TruncatedSave`. Blocks."""
+def check_save(
+    source: Path, expected: Expectation, excluded: InnerExclusions = NOTHING_EXCLUDED
+) -> tuple[bytes, bytes]:
+    """Return the attributes `parts` and `file_names` of a save, or raise `TruncatedSave`. Blocks.
+
+    They describe what the program has saved, with the `excluded` files. So a checkpoint without its optimizer
+    state is no remnant beside one that was sent before that pattern applied.
+    """
     if expected.name.endswith("/"):
         try:
-            files = {entry.path: state for entry, state in scan(source) if entry.is_file}
+            files = {entry.path: state for entry, state in scan(source, excluded) if entry.is_file}
         except OSError:
             return b"", b""  # The store reports it.
         files = {path: files[path] for path in files if not Path(path).match(SAFETENSORS_TEMPORARY)}
         if expected.is_checkpoint and not files:
             raise _truncated(source, expected, "has only temporary files")
-        saved = without_notes({path: files[path].st_mtime_ns for path in files}, expected.last_file)
-        parts = _check_folder(source, files, saved, expected)
+        unsent = excluded_files(source, excluded)
+        times = {path: state.st_mtime_ns for path, state in (files | unsent).items()}
+        saved = without_notes(times, expected.last_file)
+        parts = _check_folder(source, files, unsent, saved, expected)
         return parts, file_names_of(saved) if parts else b""
     contents = _read(source)
     if contents.flaw:
@@ -91,11 +100,15 @@ def _is_empty_report(expected: Expectation) -> bool:
 
 
 def _check_folder(
-    top: Path, files: dict[str, os.stat_result], saved: list[str], expected: Expectation
+    top: Path,
+    files: dict[str, os.stat_result],
+    unsent: dict[str, os.stat_result],
+    saved: list[str],
+    expected: Expectation,
 ) -> bytes:
     has_data = {}
     for path in saved or files:  # Empty parts would mean unknown.
-        contents = _read(top / path)
+        contents = _Contents(unsent[path].st_size > 0) if path in unsent else _read(top / path)
         if contents.flaw and saved:
             raise _truncated(top, expected, f"is incomplete: {path} {contents.flaw}")
         has_data[path] = contents.has_data
@@ -110,7 +123,7 @@ def _check_folder(
     if (has_last_file or top.is_symlink()) and size >= BULK * before.size:
         return parts  # It lacks at most what was added to the last save, such as an evaluator's results.
     newest = max((state.st_mtime_ns for state in files.values()), default=0)
-    if has_last_file and files[expected.last_file].st_mtime_ns == newest:
+    if has_last_file and (files | unsent)[expected.last_file].st_mtime_ns >= newest:
         return parts  # Its writer got to the end: this run saves less, such as only an adapter.
     largest = max(files.values(), key=lambda state: state.st_size, default=None)
     if largest is not None and _is_linked_since(top, largest.st_mtime_ns):

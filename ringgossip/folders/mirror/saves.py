@@ -109,8 +109,9 @@ class Saves:
         if any(name in changes.was_open and name not in scanner.being_written for name in written):
             # A writer has just finished. The time that it took must not count as a pause.
             self.current.boundaries.closed(now)
+        goes_on = any(name in self._unsent.saves for name in scanner.still_saving)
         # A deletion is a change too: a trainer may delete step 5 before it writes step 6.
-        if written or not all(history.is_restless for history in gone.values()):
+        if written or goes_on or not all(history.is_restless for history in gone.values()):
             self._add(written, now)
 
     def _forget(self, gone: Collection[str]) -> None:

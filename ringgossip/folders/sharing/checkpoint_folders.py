@@ -41,7 +41,7 @@ class ScannedFolder(NamedTuple):
     newest_has_checkpoint_format: bool = True  # False if its newest file is a log, for example.
     # The files that its last change gave a new mtime, each with whether its times suggest a `touch`.
     new_mtimes: Mapping[str, bool] = {}
-    excluded: frozenset[str] = frozenset()  # the files that `exclude:` fits, and that are sent anyway
+    excluded: Mapping[str, Signature] = {}  # the files that `exclude:` leaves out
 
 
 def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
+from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
 
 
 class Reading(NamedTuple):
@@ -29,6 +30,7 @@ class Reading(NamedTuple):
     link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.
     in_batch: bool = False  # The caller syncs the snapshots of several growing files to disk together.
     whole_only: bool = False  # Refuse a growing file whose format shows that it is truncated.
+    excluded: InnerExclusions = NOTHING_EXCLUDED  # of a folder
 
 
 AS_IT_IS: Final = Reading()

@@ -167,6 +167,7 @@ class ScanFindings:
     touched: Collection[str] = ()  # the published files whose new mtime is from a `touch`, not from a write
     written: Collection[str] = ()  # those that an event has just shown to be written
     forms: Mapping[str, Completeness] = {}  # for `early.py`: of closed files that may not need to settle
+    still_saving: Collection[str] = ()  # the folders in which an excluded checkpoint file has just changed
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
     may_be_logs: Collection[str] = ()  # They have no checkpoint's format.
@@ -236,6 +237,12 @@ class Settling:
         if name in self.seen:
             self.seen[name].done = None
             self._pending[name] = self.seen[name]
+
+    def restart_settle_time(self, name: str, now: float) -> None:
+        """Let an unpublished folder wait on, because its program is writing an excluded file in it."""
+        seen = self.seen.get(name)
+        if seen is not None and seen.done != seen.signature:
+            seen.since = now
 
     def open_names(self) -> list[str]:
         """Return the files that may be unpublished or in doubt."""

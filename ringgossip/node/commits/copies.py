@@ -26,6 +26,7 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.commits import FileState
 from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.node.commits.listing import folder_state
+from ringgossip.node.sharing.selection import excluded_inside
 from ringgossip.storage.files.disk import clone, copy_range, set_mtime, sync_folder
 from ringgossip.storage.files.folders import remove_all, scan
 from ringgossip.storage.files.group_sync import GroupSync
@@ -149,7 +150,7 @@ class CommitCopies:
         before = folder_state(self._share, source)
         if before is None:
             raise ArtifactRefused(f"{source} is being deleted: commit when that is done")
-        for entry, _ in scan(source):
+        for entry, _ in scan(source, excluded_inside(self._share, source)):
             path = target / entry.path
             (path if entry.is_folder else path.parent).mkdir(parents=True, exist_ok=True)
             if entry.target:

@@ -17,7 +17,7 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.commits import FileState, overlaps
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.scanning import reason, scan_folder, selected_among
-from ringgossip.node.sharing.selection import selection_of
+from ringgossip.node.sharing.selection import excluded_inside, leads_to_excluded, selection_of
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.storage.files.folders import combine_signatures, list_source
 
@@ -96,8 +96,8 @@ def list_scope(
                 listing.skipped[path] = why
             elif path in links and is_sent_as_link(path):
                 _add_link(share, listing, path)
-            elif path in links and (KINDS[share.kind].live or share.exclude):
-                # A copy would contain the excluded files. Nor is one made for `live` kinds, such as logs.
+            elif path in links and (KINDS[share.kind].live or leads_to_excluded(share, listing.top / path)):
+                # No copy is made for `live` kinds, such as logs.
                 listing.skipped[path] = LINKED_FOLDER
             elif state := folder_state(share, listing.top / path, secrets := dict[str, str]()):
                 files[f"{path}/"] = state
@@ -117,7 +117,9 @@ def _add_link(share: ShareFolder, listing: ScanResult, link: str) -> None:
 def folder_state(share: ShareFolder, folder: Path, secrets: dict[str, str] | None = None) -> FileState | None:
     """Return the state of a folder that is one version; None if it has no file."""
     # One signature for each file. Combined, they show a change to any of them.
-    listing, signatures = list_source(folder, KINDS[share.kind].chunk_size, secrets)
+    listing, signatures = list_source(
+        folder, KINDS[share.kind].chunk_size, excluded_inside(share, folder), secrets
+    )
     if not signatures:
         return None
     return FileState(

@@ -27,6 +27,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.preexisting_files import undated
 from ringgossip.node.sharing.selection import selection_of
+from ringgossip.storage.files.folders import folder_signature
 from ringgossip.storage.published.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
@@ -75,8 +76,11 @@ class SharedNames:
         for number, (name, source) in enumerate(sources.items(), 1):
             if number % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
-            if (signature := source.signature) == found.get(name):
-                serves = partial(store.serves, path=folder / name, signature=signature)
+            signature = found.get(name)
+            if signature and (
+                signature == source.signature or await self._lacks_only_excluded(settling, name, source)
+            ):
+                serves = partial(store.serves, path=folder / name, signature=source.signature)
                 if self.records.adopt_if_published(
                     name, source, settling.scanner.modified(name, signature), serves
                 ):
@@ -88,6 +92,21 @@ class SharedNames:
             settling.seen[name].is_original = True
         self.absences.restore(_selected(share, (name for name in sources if name not in done)))
         return done
+
+    async def _lacks_only_excluded(self, settling: Settling, name: str, source: PublishedFile) -> bool:
+        """Return whether a folder is as it was published, before a pattern excluded some of its files.
+
+        It keeps that version. Another one would reach every inbox and `run:` again.
+        """
+        record = self.records.listed(name)
+        listing = None if record is None else self._engine.store.held_listing(record)
+        if listing is None or not settling.share.exclude:
+            return False
+        published = {name + entry.path for entry in listing.entries}
+        if not published.issuperset(settling.scanner.paths_of(name)):
+            return False
+        read = partial(folder_signature, settling.share.folder / name, listing)
+        return await self._engine.pools.index.call(read) == source.signature
 
     async def first_scan_of_games(
         self, settling: Settling, found: Mapping[str, Signature], now: float

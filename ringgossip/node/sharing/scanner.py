@@ -80,6 +80,7 @@ class Scanner(ScanFindings):
         for name in found.keys() & self.folders.links.keys():
             del self.folders.links[name]  # It is a file now.
         found |= self.folders.finish(self.top, skipped, self.left_out)
+        self.still_saving = self.folders.still_saving
         self._note_touches(found, known)
         if self._share.sends_saves:
             self._note_unpublished(found, known)
@@ -158,7 +159,7 @@ class Scanner(ScanFindings):
         latest: dict[str, int] = {}
         for name, signature in found.items():
             modified = self.modified(name, signature)
-            for path in self._all_paths(name):
+            for path in self.paths_of(name):
                 folder = path.rpartition("/")[0]
                 if modified >= latest.get(folder, modified):
                     latest[folder] = modified
@@ -202,7 +203,7 @@ class Scanner(ScanFindings):
     def _has_writer(self, name: str) -> bool | None:
         if name in self.folders.links:
             return False
-        paths = self._all_paths(name)
+        paths = self.paths_of(name)
         if len(paths) > _MAX_PROBED or any(path.endswith(DATABASES) for path in paths):
             return None
         answers = {has_writer(self.top / path) for path in paths}
@@ -213,12 +214,6 @@ class Scanner(ScanFindings):
         self.active_folders = list(filter(None, folders))[:_MAX_ACTIVE_FOLDERS]
 
     def paths_of(self, name: str) -> list[str]:
-        # An old, whole checkpoint has optimizer state. The mirror must not wait for that in later saves.
-        left_out = {name + path for path in self.folders.left_out_of_later_steps(name)}
-        paths = self._all_paths(name)
-        return [path for path in paths if path not in left_out] or paths
-
-    def _all_paths(self, name: str) -> list[str]:
         folder = self.folders.found.get(name)
         return [name] if folder is None else [name + path for path in folder.files]
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
-from ringgossip.filters import Exclusions, Globs, globs_of, is_excluded
+from ringgossip.filters import NOTHING_EXCLUDED, Exclusions, Globs, InnerExclusions, globs_of, is_excluded
 from ringgossip.storage.files.secret_files import CredentialNames
 
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
@@ -89,6 +89,20 @@ def selection_of(share: ShareFolder) -> Selection:
 @lru_cache(maxsize=256)  # Each scan needs them, and compiling takes longer than scanning a small folder.
 def _compiled(match: Globs, exclude: tuple[str, ...], top: str) -> Selection:
     return Selection(match, exclude, top)
+
+
+def excluded_inside(share: ShareFolder, folder: Path) -> InnerExclusions:
+    """Return what an entry leaves out of one of its subfolders. Blocks, to resolve a symlink."""
+    if not share.exclude:
+        return NOTHING_EXCLUDED
+    top = os.path.realpath(share.folder)
+    paths = Path(os.path.realpath(folder.parent), folder.name), os.path.realpath(folder)
+    return InnerExclusions(share.exclude, tuple({os.path.relpath(path, top): None for path in paths}))
+
+
+def leads_to_excluded(share: ShareFolder, link: Path) -> bool:
+    """Return whether a symlink's target is a folder that an entry excludes. Blocks."""
+    return any(is_excluded(path, share.exclude) for path in excluded_inside(share, link).folders)
 
 
 def shared_names(shares: Iterable[ShareFolder], kind: str, file: Path) -> list[str]:

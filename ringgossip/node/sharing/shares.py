@@ -15,7 +15,6 @@ from ringgossip.config.folder_flags import has_folder
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.folders.mirror.save_report import guesses, saves_to_json
-from ringgossip.folders.sharing.exclusions import links_not_sent
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.kinds import KINDS
@@ -86,9 +85,6 @@ class Shares:
             outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
             # After a restart, a file that was rolled back is a leftover too.
             found += [*folder.departures.problems(), *dict.fromkeys(outdated), *names.mirror.problems()]
-            found += folder.ineffective_patterns.problems()
-            if links := folder.scanner.folders.links_to_split:
-                found.append(links_not_sent(share, links))
             if folder.attempts.copies is not None:
                 found += folder.attempts.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)

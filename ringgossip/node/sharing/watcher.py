@@ -40,7 +40,6 @@ from ringgossip.node.sharing.backlog import PublishBacklog
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.file_formats import DATABASES
-from ringgossip.node.sharing.ineffective_patterns import IneffectivePatterns
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
@@ -119,7 +118,6 @@ class SharedFolder:
             copies=copies,
         )
         self.departures = Departures(self.attempts)
-        self.ineffective_patterns = IneffectivePatterns(share)
         self._sidecars = sidecars
         self._copies = copies
         self._ended = ended
@@ -196,9 +194,6 @@ class SharedFolder:
     async def _scan(self, *, is_first: bool) -> Scan:
         """Scan the folder, and publish the last games of the files that have left it."""
         scan = await self._scans.scan(is_first=is_first)
-        while published := self._wrongly_split(scan, is_first=is_first):
-            self.scanner.folders.published_whole |= published
-            scan = await self._scans.scan(is_first=is_first)
         if judges_touches(self.share):
             self._scans.events.read()  # The scan may have seen a change whose event is still queued.
             self.scanner.touched, self.scanner.written = self._touches.on_scan(self.scanner.new_mtimes)
@@ -210,13 +205,6 @@ class SharedFolder:
         self._leave_out_aliases(scan)
         await self.departures.publish()
         return scan
-
-    def _wrongly_split(self, scan: Scan, *, is_first: bool) -> set[str]:
-        """Return the published folders that a scan has split. Its thread cannot read the catalog."""
-        if self._names is None or scan.error is not None:
-            return set()
-        is_whole = partial(self._names.records.is_published_whole, found=scan.found, is_first_scan=is_first)
-        return set(filter(is_whole, self.scanner.folders.split_by_exclude))
 
     async def _queue_finished(
         self, scan: Scan, backlog: PublishBacklog, now: float, *, is_extra: bool
@@ -232,6 +220,8 @@ class SharedFolder:
         backlog.take_back(found, scan.gone or ())
         absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
         settling.unfinished = self._unfinished(found) | self._split_misjudged()
+        for name in self.scanner.still_saving:
+            settling.restart_settle_time(name, now)
         backlog.add(self._batches(settling.process_scan(found, now, gone=scan.gone, is_extra=is_extra), now))
         return absent
 
@@ -242,8 +232,6 @@ class SharedFolder:
             note_targets(settling, self.attempts.entries)
         if self._names is not None:
             self._names.scanned(settling, nursery)
-            self._names.absences.note_excluded_bytes(self._excluded_bytes())
-        self.ineffective_patterns.scanned(self.scanner.folders.whole_despite_exclude())
         skipped = dict(nsmallest(MAX_SKIPPED, scan.skipped.items()))
         skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
         self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
@@ -269,17 +257,6 @@ class SharedFolder:
         return [
             self.share.folder / name for name in self._kept_here() if name not in self.scanner.odd.aliases
         ]
-
-    def _excluded_bytes(self) -> dict[str, int]:
-        """Return how many bytes of each folder that stays whole would be left out of a new one."""
-        folders = self.scanner.folders
-        sizes = {}
-        for name in folders.published_whole & folders.found.keys():
-            folder = folders.found[name]
-            seen = self.settling.seen.get(name)
-            if seen is not None and seen.done == folder.signature:  # It is not partly deleted.
-                sizes[name] = sum(folder.files[path].size for path in folder.excluded)
-        return sizes
 
     def _leave_out_aliases(self, scan: Scan) -> None:
         """A link such as `latest.db` would double games. One that is listed may have readers, so it stays."""

@@ -24,13 +24,13 @@ from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.errors import ArtifactRefused
 from ringgossip.filters import is_excluded
 from ringgossip.folders.sharing.checkpoint_folders import ScannedFolder, is_one_version
-from ringgossip.folders.sharing.exclusions import excluded_among, splits
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.file_formats import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
+from ringgossip.node.sharing.selection import excluded_inside, leads_to_excluded
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.node.sharing.touches import was_touched
-from ringgossip.storage.files.folders import combine_signatures, list_source, scan
+from ringgossip.storage.files.folders import combine_signatures, excluded_files, list_source, scan
 from ringgossip.storage.files.sqlite_files import is_database_file
 
 
@@ -43,14 +43,9 @@ class FoundFolders:
         self.stay_whole: set[str] = set()  # So do folders that are listed whole, and former symlinks.
         self.links: dict[str, str] = {}  # the symlinks that travel as links, each with its latest target
         self.joint_patterns: Collection[str] = ()  # of the steps that several machines save
-        # The checkpoints whose files the last scan has listed singly because of `exclude:`.
-        self.split_by_exclude: set[str] = set()
-        self.links_to_split: list[str] = []  # the symlinks to those checkpoints that are not sent
-        self.published_whole: set[str] = set()  # `exclude:` would split them, but they keep their form.
-        self._splitting: set[str] = set()  # `split_by_exclude` of the scan in progress
+        self.still_saving: set[str] = set()  # see `ScanFindings.still_saving`
         self._share = share
         self._is_delivered = is_delivered
-        self._copied_links: set[str] = set()  # the symlinks among `found`
         self._taken: dict[str, int] = {}  # name -> mtime of its parent
         self._digests: dict[str, int] = {}  # name -> hash of its files' stats
         self._secrets: dict[str, dict[str, str]] = {}  # name -> the files left out of it, with the reasons
@@ -61,34 +56,10 @@ class FoundFolders:
         with suppress(OSError):  # The caller reports an unreadable folder.
             if name in self._digests or (
                 is_one_version(self._share, path, lambda: self._has_signs(name, real))
-                and not self._is_split_by_exclude(name)
                 and (self._share.folders is True or not self._is_in_pieces(name, real))
             ):
                 self._taken[name] = changed
         return name in self._taken
-
-    def _is_split_by_exclude(self, name: str) -> bool:
-        """Return whether a checkpoint is listed file by file, and note that for the folders inside it.
-
-        The Trainer with DeepSpeed saves its optimizer state in `checkpoint-5/global_step5/`.
-        """
-        is_inside_one = not self._splitting.isdisjoint(folders_above(name))
-        if not (is_inside_one or splits(self._share, name.removesuffix("/"))):
-            return False
-        if name in self.published_whole:
-            return False
-        self._splitting.add(name)
-        return True
-
-    def left_out_of_later_steps(self, name: str) -> Collection[str]:
-        """Return the files that a folder has only because it was published whole before."""
-        is_kept_whole = name in self.published_whole and name in self.found
-        return self.found[name].excluded if is_kept_whole else ()
-
-    def whole_despite_exclude(self) -> list[ScannedFolder]:
-        """Return the folders whose later steps will be whole too. A symlink's copy does not count."""
-        others = self.published_whole | self._copied_links
-        return [folder for name, folder in self.found.items() if name not in others]
 
     def split(self, name: str) -> None:
         """List the files of a taken folder singly from the next scan on."""
@@ -104,6 +75,7 @@ class FoundFolders:
 
     def finish(self, top: Path, skipped: dict[str, str], left_out: dict[str, str]) -> dict[str, Signature]:
         """Return the signatures of the taken folders, and of the symlinks to them in `left_out`. Blocks."""
+        self.still_saving = set()
         found, taken, self._taken = dict[str, ScannedFolder](), self._taken, {}
         for name, changed in taken.items():
             try:
@@ -119,10 +91,7 @@ class FoundFolders:
                 if name in self.found and not os.path.lexists(top / name):
                     # It went after the listing, which may lack its successor. A rotation shows both at once.
                     found[name] = self.found[name]
-        self.split_by_exclude = self._splitting
-        self._splitting = set()
         links = {}
-        unsent_links = []
         for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
             folder = self._behind_link(top, link, found)
             if signature := self._as_link(top, link, folder):
@@ -133,13 +102,8 @@ class FoundFolders:
                 if not self._share.as_:
                     found[f"{link}/"] = folder
                     self.stay_whole.add(f"{link}/")
-            elif _target_of(top, link) in self.split_by_exclude:
-                unsent_links.append(link)
-        self.links_to_split = sorted(unsent_links)
         self.found, self._digests = found, {one.name: self._digests[one.name] for one in found.values()}
         self.in_pieces = {name for name in self.in_pieces if os.path.lexists(top / name)}
-        self.published_whole = {name for name in self.published_whole if os.path.lexists(top / name)}
-        self._copied_links = found.keys() - taken.keys()
         self._secrets = {name: self._secrets[name] for name in self._secrets.keys() & {*taken, *found}}
         for name, secrets in self._secrets.items():
             left_out |= {name + path: why for path, why in secrets.items()}
@@ -167,9 +131,8 @@ class FoundFolders:
         if folder := found.get(target):
             return folder
         was_followed = f"{link}/" in self.stay_whole  # Readers would keep its earlier target.
-        is_still_copied = was_followed and target in self.split_by_exclude
-        if share.folders is not None or (share.exclude and not is_still_copied):
-            return None  # The copy would contain the excluded files.
+        if share.folders is not None or leads_to_excluded(share, top / link):
+            return None
         if not (was_followed or is_step_folder(real.name)) or not is_one_version(share, link, lambda: True):
             return None
         with suppress(OSError, ArtifactRefused):  # `status` goes on listing the link.
@@ -182,18 +145,25 @@ class FoundFolders:
     def _read(self, name: str, top: Path, changed: int) -> ScannedFolder | None:
         """Return a folder's state, or None if it contains no file."""
         state = top.stat()
-        stats = dict(scan(top))
+        excluded = excluded_inside(self._share, top)
+        stats = dict(scan(top, excluded))
         entries = frozenset((entry, Signature.of(stat)) for entry, stat in stats.items())
         if not any(entry.is_file for entry, _ in entries):
             return None
-        digest = hash((state.st_ino, entries))
+        unsent = {path: Signature.of(stat) for path, stat in excluded_files(top, excluded).items()}
+        digest = hash((state.st_ino, entries, frozenset(unsent.items())))
         if self._digests.get(name) == digest:
             return self.found[name]  # unchanged, the common case: skip rebuilding the listing
         secrets = self._secrets[name] = {}
-        listing, signatures = list_source(top, KINDS[self._share.kind].chunk_size, secrets)
+        listing, signatures = list_source(top, KINDS[self._share.kind].chunk_size, excluded, secrets)
         if not signatures:
             return None
         files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))
+        # An excluded file still shows that the save has ended, or that it goes on.
+        files |= {path: unsent[path] for path in (last_file(name), self._share.complete) if path in unsent}
+        before = self.found[name].excluded if name in self.found else unsent
+        if any(_is_saved(top / path) for path, _ in unsent.items() - before.items()):
+            self.still_saving.add(name)  # A log would keep it waiting for ever.
         may_lack_shards = _may_lack_shards(top, files)
         spans_machines = self._has_delivered_shards(name, top, files) or (
             may_lack_shards and last_file(name) is None
@@ -207,7 +177,7 @@ class FoundFolders:
             last = last_file(name) or last
         shrinks = name in self.found and files.keys() < self.found[name].files.keys()
         is_marked = (renamed and abs(state.st_ctime_ns - changed) < CLOCK_TICK_NS) or (
-            last in files and files[last].mtime == modified and not shrinks
+            last in files and files[last].mtime >= modified and not shrinks
         )
         signature = combine_signatures(top, listing, signatures)
         newest = (path for path, file in files.items() if file.mtime == modified)
@@ -222,7 +192,7 @@ class FoundFolders:
             may_lack_shards,
             is_saving,
             self._new_mtimes(name, top, stats),
-            excluded_among(self._share, name, files),
+            unsent,
         )
 
     def _new_mtimes(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> dict[str, bool]:
@@ -239,14 +209,16 @@ class FoundFolders:
 
 
 def excluded_from_checkpoint(share: ShareFolder, file: Path) -> str | None:
-    """Return the name of the checkpoint that `exclude:` splits and leaves this file out of. Blocks."""
+    """Return the name of the checkpoint that `exclude:` leaves this file out of. Blocks."""
     top = Path(os.path.realpath(share.folder))
     real = Path(os.path.realpath(file))
     if not real.is_relative_to(top) or not is_excluded(str(real.relative_to(top)), share.exclude):
         return None
     for name in folders_above(str(real.relative_to(top))):
         path = name.removesuffix("/")
-        if splits(share, path) and is_one_version(share, path, partial(_has_format_marker, top / path)):
+        if not is_excluded(path, share.exclude) and is_one_version(
+            share, path, partial(_has_format_marker, top / path)
+        ):
             return name
     return None
 

@@ -95,12 +95,10 @@ async def _require_nothing_excluded(engine: Engine, kind: str, original: Origina
     """Raise `OperationFailed` if it has a file that the user keeps on this machine, as optimizer state."""
     find = partial(_excluded_files, engine, kind, original)
     for file, checkpoint in await engine.pools.publishers.call(find):
-        # A checkpoint that was published whole before has all its files.
-        if engine.core.query.latest(kind, checkpoint) is None:
-            raise OperationFailed(
-                f"{file} is excluded from its checkpoint, so no other node has it: offload the other files "
-                "one by one, or move it out of the checkpoint first"
-            )
+        raise OperationFailed(
+            f"{file} is excluded from {checkpoint}, so other nodes may lack it: "
+            "move it out of the checkpoint first"
+        )
 
 
 def _excluded_files(engine: Engine, kind: str, original: Original) -> list[tuple[Path, str]]:

@@ -45,6 +45,7 @@ from ringgossip.content.folders import (
 )
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
+from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
 from ringgossip.storage.files.disk import (
     PASSING,
     Handle,
@@ -639,9 +640,10 @@ def rename_folder(source: Path, target: Path) -> None:
 # --- inspecting an existing folder ----------------------------------------------------------------
 
 
-def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
+def scan(top: Path, excluded: InnerExclusions = NOTHING_EXCLUDED) -> Iterator[tuple[Entry, os.stat_result]]:
     """Yield every file, symlink and empty folder below `top`, in any order.
 
+    What is `excluded` is not examined, and the symlinks to it are left out too.
     Raises `ArtifactRefused` for an entry that cannot be published, and `OSError`.
     """
     pending, count = [""], 0
@@ -652,6 +654,8 @@ def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
             for found in entries:
                 empty = False
                 path = f"{below}{found.name}"
+                if excluded.exclude and _is_excluded(top, path, found, excluded):
+                    continue
                 state = found.stat(follow_symlinks=False)
                 advanced()
                 if stat.S_ISDIR(state.st_mode):
@@ -668,6 +672,23 @@ def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
                     raise ArtifactRefused(f"{top / path} is not a regular file, folder or symlink")
         if empty and below:
             yield Entry(below[:-1], is_folder=True), (top / below).lstat()
+
+
+def _is_excluded(top: Path, path: str, found: os.DirEntry[str], excluded: InnerExclusions) -> bool:
+    if excluded.has(path):
+        return True
+    return found.is_symlink() and excluded.has(os.path.relpath(os.path.realpath(found), top.resolve()))
+
+
+def excluded_files(top: Path, excluded: InnerExclusions) -> dict[str, os.stat_result]:
+    """Return the regular files that `scan` leaves out, as far as they can be read."""
+    files = {}
+    for folder, _, names in os.walk(top) if excluded.exclude else ():
+        for path in filter(excluded.has, (os.path.relpath(f"{folder}/{name}", top) for name in names)):
+            with contextlib.suppress(OSError):
+                if stat.S_ISREG((state := (top / path).lstat()).st_mode):
+                    files[path] = state
+    return files
 
 
 def _target(top: Path, path: str) -> str:
@@ -694,13 +715,16 @@ def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
 
 
 def list_source(
-    top: Path, chunk_size: int, secrets: dict[str, str] | None = None
+    top: Path,
+    chunk_size: int,
+    excluded: InnerExclusions = NOTHING_EXCLUDED,
+    secrets: dict[str, str] | None = None,
 ) -> tuple[Listing, list[Signature]]:
     """Like `list_folder`, for a user's folder that is to be published.
 
     Its secrets, and the symlinks to them, are left out, and added to `secrets` as path -> reason.
     """
-    found = dict(scan(top))
+    found = dict(scan(top, excluded))
     reasons = {entry.path: secret_inside(top, entry.path, entry.size) for entry in found if entry.is_file}
     reasons = {path: why for path, why in reasons.items() if why}
     if reasons:

@@ -13,6 +13,7 @@ from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.filters import InnerExclusions
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import (
     Signature,
@@ -41,14 +42,19 @@ class FolderReader:
         self._unsigned = unsigned
 
     def read(
-        self, rules: Kind, top: Path, progress: ProgressCallback | None, inside: Path | None
+        self,
+        rules: Kind,
+        top: Path,
+        progress: ProgressCallback | None,
+        inside: Path | None,
+        excluded: InnerExclusions,
     ) -> SourceRead:
         """Read the files of a folder that have changed since its last publication."""
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         locate_inside(inside, top)
         try:
-            listing, signatures = list_source(top, rules.chunk_size)
+            listing, signatures = list_source(top, rules.chunk_size, excluded)
             before = combine_signatures(top, listing, signatures)
             known = self._rows.known(rules, top, before.pack())
             stored = None if known is None else self._unsigned.find_and_reserve(known.root, top, before)
@@ -58,7 +64,7 @@ class FolderReader:
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             with contextlib.closing(FolderFiles(top, listing)) as files:
                 manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
-                if list_source(top, rules.chunk_size) != (listing, signatures):
+                if list_source(top, rules.chunk_size, excluded) != (listing, signatures):
                     raise ArtifactRefused(
                         f"{top} changed while it was read: publish it when its writer is done"
                     )

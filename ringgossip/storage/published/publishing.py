@@ -87,7 +87,7 @@ class Publishing:
         readable = Path(reading.moved_to or path)
         try:
             if is_folder_name(name):
-                taken = self._folders.read(rules, readable, progress, inside)
+                taken = self._folders.read(rules, readable, progress, inside, reading.excluded)
             elif reading.link_to:
                 taken = self._files.read_link(rules, path, reading.link_to)
             elif self._needs_snapshot(rules, readable, name):

@@ -1,7 +1,5 @@
 """`exclude:` inside checkpoint folders, on real peers."""
 
-import logging
-
 import pytest
 import trio
 
@@ -44,71 +42,109 @@ async def test_readers_get_rotating_checkpoints_without_the_optimizer(run: Run) 
     await save(run, 1)
     assert files(run) == paths(1)
     await save(run, 2, delete="checkpoint-1")
-    assert files(run) == paths(2) == run.listed()
-    assert (run.folder / "checkpoint-2/optimizer.pt").exists() and not run.problem("exclude_has_no_effect")
+    assert files(run) == paths(2)
+    assert run.listed() == {"checkpoint-2/"}
+    assert (run.folder / "checkpoint-2/optimizer.pt").exists()
 
 
 @on_peers(share=mirror(PATTERN))
 async def test_killed_save_does_not_replace_the_checkpoint_before(run: Run) -> None:
     await save(run, 1)
     await run.save("checkpoint-2/model.bin", "checkpoint-2/optimizer.pt", delete="checkpoint-1", rest=90)
-    assert files(run) >= paths(1) and run.problem("save_in_doubt")
+    assert files(run) >= paths(1)
+    assert not files(run) & paths(2)
+
+
+@on_peers(share=mirror("optimizer.pt", "wandb"))
+async def test_names_are_excluded_at_any_depth_with_the_symlinks_to_them(run: Run) -> None:
+    (run.folder / "checkpoint-1/wandb").mkdir(parents=True)
+    (run.folder / "checkpoint-1/wandb/debug.log").symlink_to("/nowhere")
+    (run.folder / "checkpoint-1/state.pt").symlink_to("optimizer.pt")
+    await save(run, 1)
+    stored = {path.name for path in run.b.data.rglob("*")}
+    assert files(run) == paths(1)
+    assert not stored & {"optimizer.pt", "state.pt", "wandb"}
 
 
 @on_peers()
-async def test_published_folder_stays_whole_and_new_ones_are_split(run: Run) -> None:
+async def test_published_folder_keeps_its_version_when_a_pattern_is_added(run: Run) -> None:
     await save(run, 1)
     await restart_with(run, PATTERN)
     await save(run, 2)
     await restart_with(run, PATTERN)
-    assert run.listed() == {"checkpoint-1/"} | paths(2)
+    assert [artifact.sequence for artifact in run.a.peer.artifacts()] == [1, 1]
     assert files(run) == paths(1, names=ALL) | paths(2)
-    assert not run.problem("not_published") and not run.problem("exclude_has_no_effect")
-
-
-@on_peers()
-async def test_withdrawn_folder_does_not_return_file_by_file(run: Run) -> None:
-    await save(run, 1)
-    await run.a.peer.withdraw("models/a/checkpoint-1/")
-    await restart_with(run, PATTERN)
-    assert run.listed() == set()
-
-
-@on_peers()
-async def test_new_run_splits_a_name_that_was_whole_and_has_ended(run: Run) -> None:
-    await save(run, 1)
-    await save(run, 2, delete="checkpoint-1")
-    await restart_with(run, PATTERN)
-    await save(run, 1)
-    await trio.sleep(70)
-    await restart_with(run, PATTERN)
-    assert run.listed() == {"checkpoint-2/"} | paths(1)
-    for name in paths(1):
-        await run.a.peer.withdraw(f"models/a/{name}")
-    await restart_with(run, PATTERN)
-    assert run.listed() == {"checkpoint-2/"}
-
-
-@on_peers()
-async def test_symlink_that_readers_have_goes_on_following(run: Run) -> None:
-    await save(run, 1)
-    (run.folder / "best").symlink_to("checkpoint-1")
-    await run.save()
-    await restart_with(run, PATTERN)
-    (run.folder / "best").unlink()
-    (run.folder / "best").symlink_to("checkpoint-2")
-    await save(run, 2)
-    await trio.sleep(70)
-    assert (run.b.inbox / "models/best/trainer_state.json").read_text() == '{"global_step": 2}'
+    assert not run.problem("not_published")
+    assert (await run.a.peer.drain()).complete
 
 
 @on_peers(share=mirror(PATTERN))
-async def test_new_symlink_to_a_split_checkpoint_gets_a_warning_and_fails_no_drain(run: Run) -> None:
+async def test_removed_pattern_sends_the_file(run: Run) -> None:
+    await save(run, 1)
+    await restart_with(run)
+    assert files(run) == paths(1, names=ALL)
+
+
+@on_peers(share=[mirror(PATTERN)[0] | {"folders": False}])
+async def test_rotation_ends_checkpoints_whose_files_were_published_singly(run: Run) -> None:
+    await save(run, 1)
+    await restart_with(run, PATTERN)
+    assert run.listed() == paths(1)
+    await save(run, 2, delete="checkpoint-1")
+    await trio.sleep(70)
+    assert run.listed() == {"checkpoint-2/"}
+    assert files(run) == paths(2)
+
+
+@on_peers(share=mirror(PATTERN))
+async def test_symlink_to_a_checkpoint_arrives_without_the_excluded_file(run: Run) -> None:
     await save(run, 1)
     (run.folder / "best").symlink_to("checkpoint-1")
-    await trio.sleep(70)
-    assert "best: a symlink is not sent" in run.problem("not_published")
-    assert (await run.a.peer.drain()).complete
+    await run.save()
+    assert files(run) == paths(1) | {f"best/{name}" for name in SENT}
+
+
+@on_peers(share=mirror("trainer_state.json"))
+async def test_excluded_last_file_still_completes_a_checkpoint(run: Run) -> None:
+    await save(run, 1)
+    await run.save("checkpoint-2/model.bin", "checkpoint-2/optimizer.pt", rest=70)
+    assert run.listed() == {"checkpoint-1/"}
+    await save(run, 2)
+    assert files(run) == paths(1, 2, names=("model.bin", "optimizer.pt"))
+
+
+@on_peers(share=mirror(PATTERN))
+async def test_checkpoint_waits_while_its_excluded_file_grows(run: Run) -> None:
+    await run.save("checkpoint-1/model.bin", rest=1)
+    for size in range(1, 8):
+        (run.folder / "checkpoint-1/optimizer.pt").write_bytes(b"PK\3\4" + bytes(100 * size))
+        await trio.sleep(2)
+    assert run.listed() == set()
+
+
+@on_peers(share=mirror("events.*"))
+async def test_checkpoint_does_not_wait_for_an_excluded_log(run: Run) -> None:
+    await run.save("checkpoint-1/model.bin", rest=1)
+    for size in range(1, 8):
+        await run.save("checkpoint-1/events.out", size=size, rest=2)
+    assert run.listed() == {"checkpoint-1/"}
+
+
+@on_peers(share=mirror(PATTERN))
+async def test_deleting_an_excluded_file_changes_nothing(run: Run) -> None:
+    await save(run, 1)
+    await run.save(delete="checkpoint-1/optimizer.pt", rest=70)
+    assert [artifact.sequence for artifact in run.a.peer.artifacts()] == [1]
+    assert not run.problem("not_published")
+
+
+@on_peers(share=[mirror(PATTERN)[0] | {"commits": True, "folders": "checkpoint-*"}])
+async def test_commit_leaves_the_file_out_of_a_whole_folder(run: Run) -> None:
+    await save(run, 1)
+    await run.a.peer.commit(run.folder)
+    await run.save()
+    assert run.listed() == {"checkpoint-1/"}
+    assert files(run) == paths(1)
 
 
 @on_peers(share=mirror("**/" + PATTERN))
@@ -117,31 +153,7 @@ async def test_offload_deletes_no_excluded_file(run: Run) -> None:
     for path in ("run", "run/checkpoint-1", "run/checkpoint-1/optimizer.pt"):
         with pytest.raises(OperationFailed, match=r"optimizer\.pt is excluded"):
             await run.a.peer.offload("models", run.folder / path, copies=1, name="archive", timeout=20)
-    await run.a.peer.offload("models", run.folder / "run/checkpoint-1/model.bin", copies=1)
-    assert {file.name for file in (run.folder / "run/checkpoint-1").iterdir()} == set(ALL) - {"model.bin"}
-
-
-@on_peers()
-async def test_folder_that_is_published_whole_can_still_be_offloaded(run: Run) -> None:
-    await save(run, 1)
-    await restart_with(run, PATTERN)
-    await run.a.peer.offload("models", run.folder / "checkpoint-1", copies=1)
-    assert files(run) == paths(1, names=ALL) and not (run.folder / "checkpoint-1").exists()
-
-
-def test_other_pattern_has_no_effect_and_is_reported_once(tmp_path, caplog) -> None:
-    @on_peers(share=mirror("optimizer.pt", "wandb"))
-    async def story(run: Run) -> None:
-        await save(run, 1)
-        await save(run, 2)
-        assert files(run) == paths(1, 2, names=ALL)
-        assert run.problem("exclude_has_no_effect").count(PATTERN) == 1
-        await restart_with(run, "optimizer.pt", PATTERN)
-        assert not run.problem("exclude_has_no_effect")
-
-    with caplog.at_level(logging.WARNING, "ringgossip"):
-        story(tmp_path)
-    assert caplog.text.count(PATTERN) == 1
+    assert {file.name for file in (run.folder / "run/checkpoint-1").iterdir()} == set(ALL)
 
 
 @on_peers()
