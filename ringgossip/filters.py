@@ -67,10 +67,14 @@ class Filter(NamedTuple):
     match: str = "*"
     conditions: Conditions = ()
     exclude: tuple[str, ...] = ()
+    delivers: bool = False  # It stands for a rule of `deliver:`, whose patterns also apply inside folders.
 
     def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
         """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
-        is_named = kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
+        if kind != self.kind or is_excluded(name, self.exclude):
+            return False
+        looks_inside = self.delivers and kind == "models" and name.endswith("/")
+        is_named = fits(name, self.match) or (looks_inside and may_fit_inside(name, self.match))
         return is_named and meets(name, metadata, dict(self.conditions))
 
     def as_dict(self) -> dict[str, Any]:
@@ -184,11 +188,12 @@ def _same(one: object, other: object) -> bool:
 
 
 # --- filters in node metadata -----------------------------------------------------------------
-# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE},EXCLUDE...]` in JSON. A peer that does not see a
-# filter does not count that node's copy, and chooses one more holder. So a filter that is too long to
-# advertise costs an extra copy, never a missing one.
+# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE},EXCLUDE...]` in JSON; that of a `deliver:` rule
+# begins with `take:`. A peer that does not see a filter does not count that node's copy, and chooses one more
+# holder. So a filter that is too long to advertise costs an extra copy, never a missing one.
 
-_PREFIX = "want:"
+_WANT, _TAKE = "want:", "take:"
+_PREFIXES = (_WANT, _TAKE)
 _MAX_WORD = 128  # the limit of every text in node metadata
 _MAX_BYTES = 400  # for all filters together: a third of the metadata's size limit
 
@@ -198,17 +203,18 @@ def with_filters(abilities: frozenset[str], filters: Iterable[Filter]) -> frozen
     ours: set[str] = set()
     for wanted in filters:
         fields = [wanted.kind, wanted.match, dict(wanted.conditions), *wanted.exclude]
-        word = _PREFIX + json.dumps(fields, separators=(",", ":"))
+        prefix = _TAKE if wanted.delivers else _WANT
+        word = prefix + json.dumps(fields, separators=(",", ":"))
         is_valid = len(word) <= _MAX_WORD and word.isprintable()
         if is_valid and len("  ".join({*ours, word})) <= _MAX_BYTES:
             ours.add(word)
-    return frozenset(word for word in abilities if not word.startswith(_PREFIX)) | ours
+    return frozenset(word for word in abilities if not word.startswith(_PREFIXES)) | ours
 
 
 @lru_cache(maxsize=256)
 def filters_of(abilities: frozenset[str]) -> tuple[Filter, ...]:
     """Return the filters that a member advertises, ignoring those that we cannot read."""
-    words = sorted(word for word in abilities if word.startswith(_PREFIX))
+    words = sorted(word for word in abilities if word.startswith(_PREFIXES))
     return tuple(filter(None, map(_read_word, words)))
 
 
@@ -221,7 +227,9 @@ def _read_word(word: str) -> Filter | None:
         case [str(kind), str(glob), dict(given), *exclude]:
             are_values = all(isinstance(value, Value) for value in given.values())
             if are_values and all(isinstance(pattern, str) for pattern in exclude):
-                return Filter(kind, glob, tuple(sorted(given.items())), tuple(exclude))
+                return Filter(
+                    kind, glob, tuple(sorted(given.items())), tuple(exclude), word.startswith(_TAKE)
+                )
     return None
 
 

@@ -33,6 +33,8 @@ class FilterKeys:
 
 def _filters(value: Any, folder: Path) -> tuple[Filter, ...]:
     """Read one entry. Node metadata has one pattern per filter, so a list gives several."""
+    if isinstance(value, Filter) and value.delivers:
+        return (value,)  # It was made from a rule of `deliver:`, and has no form in `want:`.
     keys: FilterKeys = block(FilterKeys).read(value.as_dict() if isinstance(value, Filter) else value, folder)
     conditions = {"board_type": keys.board_type, "num_players": keys.num_players, **keys.metadata}
     given = sorted((name, value) for name, value in conditions.items() if value is not None)

@@ -11,7 +11,6 @@ from ringgossip.cli.peer_options import folder_flags, narrowed_flags
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.errors import ConfigError
-from ringgossip.filters import Filter
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.protocol.settings import rules_of
 
@@ -50,7 +49,7 @@ def test_match_takes_a_list(tmp_path: Path) -> None:
         assert config.deliver[0].matches("models", name) == expected
     assert config.share[1].match == "x" and config.notices == ()
     wanted = [("npz", "a"), ("npz", "b"), ("models", "*.pth"), ("models", "*.pt")]
-    assert rules_of(config).want_filters == tuple(Filter(*each) for each in wanted)
+    assert [(each.kind, each.match) for each in rules_of(config).want_filters] == wanted
     with pytest.raises(ConfigError, match="match: is empty"):
         configured(tmp_path, "retention: [{kind: models, newest: 1, match: []}]")
 

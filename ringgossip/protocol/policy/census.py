@@ -65,6 +65,24 @@ def wanted_kinds(peer: Candidate) -> tuple[str, ...]:
     return tuple(kind.name for kind in KINDS.values() if role in kind.wanted_by)
 
 
+def with_narrowed_role(me: Candidate, *, collects: bool) -> Candidate:
+    """Return this node without those kinds of its role of which `deliver:` takes only a part.
+
+    An evaluator that delivers `checkpoint-*00` must not download every model because its role says so.
+    `want:` and a coordinator's `receive:` are no defaults, and the collector needs all games.
+    """
+    if me.want is not None or me.role == "coordinator":
+        return me
+    rules = [wanted for wanted in me.filters if wanted.delivers]
+    taken_whole = {rule.kind for rule in rules if rule.match == "*" and not rule.exclude}
+    narrowed = {rule.kind for rule in rules} - taken_whole
+    if collects:
+        narrowed.discard("games")
+    if narrowed.isdisjoint(wanted_kinds(me)):
+        return me
+    return replace(me, want=tuple(kind for kind in wanted_kinds(me) if kind not in narrowed))
+
+
 def wants_some(peer: Candidate, kind: str) -> bool:
     """Return whether a peer wants a whole kind, or has a filter for it, as `--deliver` makes."""
     return kind in wanted_kinds(peer) or any(wanted.kind == kind for wanted in peer.filters)
@@ -82,7 +100,8 @@ def _why_taken(peer: Candidate) -> str:
     refuses = peer.refuses or {}
     role_kinds = wanted_kinds(replace(peer, want=None))
     default_kinds = [kind for kind in role_kinds if refuses.get(kind) != "unknown_kind"]
-    if peer.want is None or list(peer.want) == default_kinds:
+    delivered = {wanted.kind for wanted in peer.filters if wanted.delivers}
+    if peer.want is None or set(default_kinds) - delivered <= set(peer.want) <= set(default_kinds):
         if "training" in peer.role:
             return "as a training node it takes"
         if peer.trains:

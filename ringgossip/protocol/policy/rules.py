@@ -37,6 +37,7 @@ from ringgossip.protocol.policy.census import (
     selects,
     wanted_kinds,
     wants_some,
+    with_narrowed_role,
 )
 from ringgossip.protocol.policy.eligibility import (
     Candidate,
@@ -148,7 +149,7 @@ class Rules:
         facts = self._facts
         settings = self.settings
         delivered = {rule.kind for rule in settings.deliver if not rule.is_by_node}
-        return Candidate(
+        me = Candidate(
             self.name,
             self.me,
             role=facts.role,
@@ -168,6 +169,7 @@ class Rules:
             enrolled=JOINED not in facts.abilities,
             ranked_kinds=tuple(kind for kind in RANKED_KINDS if kind in delivered),
         )
+        return with_narrowed_role(me, collects=settings.collects)
 
     @property
     def zone(self) -> str:

@@ -660,7 +660,8 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
     given["deliver"] = tuple(DeliverRule(folder=Path("/delivered"), **dict(one)) for one in said.deliver)
     if said.deliver:  # A node wants what it delivers.
         rules["deliver"] = given["deliver"]
-        rules["want_filters"] = (*common.want_filters, *(Filter(one.kind, one.match) for one in said.deliver))
+        filters = (Filter(rule.kind, rule.match, delivers=True) for rule in said.deliver)
+        rules["want_filters"] = (*common.want_filters, *filters)
     if said.keep_newest is not None:
         # node.yaml has no `newest: 0`; a limit of one byte keeps nothing either.
         limit = {"newest": said.keep_newest} if said.keep_newest else {"bytes": 1}
