@@ -77,6 +77,10 @@ class Filter(NamedTuple):
         is_named = fits(name, self.match) or (looks_inside and may_fit_inside(name, self.match))
         return is_named and meets(name, metadata, dict(self.conditions))
 
+    def may_skip_inside(self, folder: str) -> bool:
+        """Return whether it may leave out files of a folder, whose name ends in a slash."""
+        return self.delivers and any(_may_fit_below(glob, folder) for glob in self.exclude)
+
     def as_dict(self) -> dict[str, Any]:
         """Return the filter as node.yaml writes it."""
         others = dict(self.conditions)
@@ -254,6 +258,15 @@ class Exclusions:
         return len(path) > len(below)
 
 
+def _may_fit_below(glob: str, folder: str) -> bool:
+    """Return whether a pattern of `exclude:` may fit an entry of a folder, judging by its literal start."""
+    glob = glob.removesuffix("/")
+    if "/" not in glob:
+        return True
+    literal, *wild = re.split(r"[*?[]", glob.removeprefix("/"), maxsplit=1)
+    return literal.startswith(folder) or (bool(wild) and folder.startswith(literal))
+
+
 def _any_of(globs: Iterable[str]) -> re.Pattern[str]:
     return re.compile("|".join(map(translate, globs)) or "(?!)")
 
@@ -278,3 +291,12 @@ class InnerExclusions(NamedTuple):
 
 
 NOTHING_EXCLUDED: Final = InnerExclusions()
+
+
+class Skipping(NamedTuple):
+    """The files of a folder that a reader does not download: those that each of its rules excludes."""
+
+    rules: tuple[InnerExclusions, ...]
+
+    def has(self, path: str) -> bool:
+        return all(rule.has(path) for rule in self.rules)

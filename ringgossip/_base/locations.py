@@ -102,6 +102,7 @@ def last_folder_flags(data: Path | str) -> list[FolderFlag]:
     """Return the folders in `last_command`."""
     words = last_command(data)
     exclude = tuple(value for option, value in pairwise(words) if option == "--exclude")
+    skip = tuple(value for option, value in pairwise(words) if option == "--skip")
     flags = []
     for option, value in pairwise(words):
         kind, _, folder = value.partition("=")
@@ -110,7 +111,7 @@ def last_folder_flags(data: Path | str) -> list[FolderFlag]:
             flags.append(FolderFlag(option, kind, Path(folder), exclude, commits=commits))
         elif option == "--deliver":
             flags.append(
-                FolderFlag(option, kind, Path(folder), (), "--replace" in words, "--by-node" in words)
+                FolderFlag(option, kind, Path(folder), skip, "--replace" in words, "--by-node" in words)
             )
     return flags
 

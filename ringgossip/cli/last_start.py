@@ -41,21 +41,28 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
         words += ["--mirror" if share.mirror else "--share", f"{share.kind}={share.folder}"]
     for rule in flags.get("deliver", ()):
         words += ["--deliver", f"{rule.kind}={rule.folder}"]
-    return words + _key_words([*flags.get("share", ()), *flags.get("deliver", ())])
+    return words + _key_words(flags.get("share", ()), flags.get("deliver", ()))
 
 
-def _key_words(entries: Sequence[Any]) -> list[str]:
+def _key_words(shares: Sequence[Any], rules: Sequence[Any]) -> list[str]:
     """Return the flags, such as `--exclude`, that set the keys of these entries or flags."""
-    globs = dict.fromkeys(glob for entry in entries for glob in getattr(entry, "exclude", ()))
-    words = [word for glob in globs for word in ("--exclude", glob)]
+    words = []
+    for flag, entries in (("--exclude", shares), ("--skip", rules)):
+        for glob in dict.fromkeys(glob for entry in entries for glob in entry.exclude):
+            words += [flag, glob]
     for key, flag in (("replace", "--replace"), ("by_node", "--by-node"), ("commits", "--commits")):
-        if any(getattr(entry, key, False) for entry in entries):
+        if any(getattr(entry, key, False) for entry in (*shares, *rules)):
             words.append(flag)
     return words
 
 
+def _key_words_of(flags: Sequence[FolderFlag]) -> list[str]:
+    shares = [flag for flag in flags if flag.key == "share"]
+    return _key_words(shares, [flag for flag in flags if flag.key == "deliver"])
+
+
 def _words_of(flags: Sequence[FolderFlag]) -> list[str]:
-    return [word for flag in flags for word in flag.words] + _key_words(flags)
+    return [word for flag in flags for word in flag.words] + _key_words_of(flags)
 
 
 def dropped_flags(config: "PeerConfig") -> list[str]:
@@ -71,19 +78,18 @@ def dropped_flags(config: "PeerConfig") -> list[str]:
         if not entries:
             folders += flag.words
             lacking.append(flag)
-        elif flag.key == "share":
-            excluded = {glob for entry in entries for glob in entry.exclude}
+            continue
+        excluded = {glob for entry in entries for glob in entry.exclude}
+        unset = flag._replace(exclude=tuple(glob for glob in flag.exclude if glob not in excluded))
+        if flag.key == "share":
             lacking.append(
-                flag._replace(
-                    exclude=tuple(glob for glob in flag.exclude if glob not in excluded),
-                    commits=flag.commits and not any(entry.commits for entry in entries),
-                )
+                unset._replace(commits=flag.commits and not any(entry.commits for entry in entries))
             )
         else:
             replace = flag.replace and not any(entry.replace for entry in entries)
             by_node = flag.by_node and not any(entry.is_by_node for entry in entries)
-            lacking.append(flag._replace(replace=replace, by_node=by_node))
-    return folders + _key_words(lacking)
+            lacking.append(unset._replace(replace=replace, by_node=by_node))
+    return folders + _key_words_of(lacking)
 
 
 def dropped_config(words: list[str], data: Path) -> str:
@@ -126,7 +132,11 @@ def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "
         ]
         rules = [
             DeliverRule(
-                kind=flag.kind, folder=flag.folder, replace=flag.replace, by_node=flag.by_node or None
+                kind=flag.kind,
+                folder=flag.folder,
+                replace=flag.replace,
+                by_node=flag.by_node or None,
+                exclude=flag.exclude,
             )
             for flag in flags
             if flag.key == "deliver"

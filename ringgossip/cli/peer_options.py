@@ -25,7 +25,7 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
         from ringgossip.cli.other_user import become_sudo_user, data_of_sudo_user
 
         addresses = {key: options.pop(key) for key in last_start.ADDRESS_FLAGS}
-        keys = {key: options.pop(key) for key in ("exclude", "replace", "by_node", "commits")}
+        keys = {key: options.pop(key) for key in ("exclude", "skip", "replace", "by_node", "commits")}
         entries = folder_flags(share, deliver, mirror, **keys)
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
         if (data := data_of_sudo_user(options["data"], options["config_path"], named)) is not None:
@@ -67,6 +67,12 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
             help="Do not publish these files and folders of --share and --mirror; repeatable.",
         ),
         click.option(
+            "--skip",
+            multiple=True,
+            metavar="GLOB",
+            help="Do not download or deliver these files and folders of --deliver; repeatable.",
+        ),
+        click.option(
             "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
         ),
         click.option(
@@ -96,6 +102,7 @@ def folder_flags(
     replace: bool = False,
     by_node: bool = False,
     commits: bool = False,
+    skip: Iterable[str] = (),
 ) -> dict[str, Any]:
     """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key.
 
@@ -116,11 +123,10 @@ def folder_flags(
             why = str(error).removeprefix("kind: ").removeprefix("mirror: ")
             raise UsageError(f"{flag} {text!r}: {why}") from None
 
-    globs = tuple(dict.fromkeys(exclude))
-    if not all(glob.strip() for glob in globs):
-        raise UsageError("--exclude is empty: give a name or a glob, such as wandb or '*.log'")
+    globs = _globs_of("--exclude", exclude)
+    skipped = _globs_of("--skip", skip)
     shared = partial(ShareFolder, exclude=globs)
-    delivered = partial(DeliverRule, replace=replace, by_node=by_node or None)
+    delivered = partial(DeliverRule, replace=replace, by_node=by_node or None, exclude=skipped)
     shares = (
         *(entry("--share", shared, text) for text in share),
         *(entry("--mirror", partial(shared, mirror=True, commits=commits), text) for text in mirror),
@@ -132,10 +138,17 @@ def folder_flags(
         )
     if commits and not mirror:
         raise UsageError("--commits applies to the folders of --mirror, and there is none: add one")
-    if (replace or by_node) and not rules:
-        flag = "--replace" if replace else "--by-node"
-        raise UsageError(f"{flag} applies to the folders of --deliver, and there is none: add one")
+    for flag, is_given in (("--replace", replace), ("--by-node", by_node), ("--skip", skipped)):
+        if is_given and not rules:
+            raise UsageError(f"{flag} applies to the folders of --deliver, and there is none: add one")
     return {"share": shares, "deliver": rules}
+
+
+def _globs_of(flag: str, given: Iterable[str]) -> tuple[str, ...]:
+    globs = tuple(dict.fromkeys(given))
+    if not all(glob.strip() for glob in globs):
+        raise UsageError(f"{flag} is empty: give a name or a glob, such as wandb or '*.log'")
+    return globs
 
 
 def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[str]:

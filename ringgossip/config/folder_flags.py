@@ -40,9 +40,9 @@ def _amended(entry: Any, flag: ShareFolder | DeliverRule) -> Any:
     """Return `entry` with what `--mirror`, `--commits` and the other flags say about its folder."""
     if not has_folder([entry], flag.kind, flag.folder):
         return entry
+    entry = replace(entry, exclude=tuple(dict.fromkeys(entry.exclude + flag.exclude)))
     if isinstance(flag, DeliverRule):
         return replace(entry, replace=entry.replace or flag.replace, by_node=flag.by_node or entry.by_node)
     if flag.mirror and not entry.mirror:
         entry = replace(entry, mirror=True, folders=entry.folders or None)
-    new_globs = tuple(glob for glob in flag.exclude if glob not in entry.exclude)
-    return replace(entry, exclude=entry.exclude + new_globs, commits=entry.commits or flag.commits)
+    return replace(entry, commits=entry.commits or flag.commits)

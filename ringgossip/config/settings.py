@@ -41,7 +41,7 @@ from ringgossip.config.values import (
 )
 from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter, Globs, fits, is_excluded, may_fit_inside
+from ringgossip.filters import Filter, Globs, InnerExclusions, fits, is_excluded, may_fit_inside
 from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS, MAX_VERSIONS
@@ -265,7 +265,7 @@ class DeliverRule:
     )
     exclude: tuple[str, ...] = key(
         list_of(TEXT, split=False),
-        "globs of names that this rule does not deliver",
+        "globs of names, and of files in folders, that this rule leaves out",
         default=(),
     )
     second_paths: bool = key(
@@ -299,6 +299,10 @@ class DeliverRule:
     def excludes(self, kind: str, name: str) -> bool:
         """Return whether only `exclude` keeps this rule from applying to an artifact."""
         return kind == self.kind and is_excluded(name, self.exclude) and fits(name, self.match)
+
+    def excluded_inside(self, folder: str) -> InnerExclusions:
+        """Return what this rule leaves out of a folder that is one artifact."""
+        return InnerExclusions(self.exclude, (folder.removesuffix("/"),))
 
     def may_match_inside(self, kind: str, name: str) -> bool:
         """Return whether this rule also applies to a folder of this name, if that has a matching file."""

@@ -12,18 +12,24 @@ An unchanged shard yields the same chunks at any position, without padding, and 
 comparison work as for a single file. The listing comes last, as in a zip, so that a longer listing shifts no
 file data. A receiver requests the end of the stream first.
 
+A reader that skips some files needs only the chunks of the others, and keeps a *thin copy*. A chunk may
+cover the ends of two files, so each file that it lacks is a sparse file under a hidden name.
+
 A received listing is untrusted. It is rejected unless every path stays inside the folder, is unique on
 case-insensitive file systems, and passes through no symlink. A symlink target may only go up and then down
 (`../../shards/a`), which keeps it inside the folder whatever other symlinks exist.
 """
 
+import copy
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from posixpath import dirname, join, normpath
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from ringgossip._base.bit_set import bits_of
 from ringgossip.content.metadata import fold_name
 from ringgossip.errors import ArtifactRefused
 
@@ -34,6 +40,8 @@ MAX_PART_BYTES: Final = 255  # per path component, the usual file system limit
 MAX_LISTING_BYTES: Final = 32 * 2**20
 BLOCK_BYTES: Final = 4096  # the usual unit in which file systems allocate
 DISK_BYTES: Final = "disk_bytes"  # the metadata key of a folder whose copy takes much more than its size
+
+GAP_PREFIX: Final = ".ringgossip-skipped-"  # followed by the number of an entry that a thin copy lacks
 
 _MARK: Final = b"RGfolder"
 TRAILER_BYTES: Final = 8 + len(_MARK)
@@ -62,14 +70,24 @@ class Part(NamedTuple):
     length: int
 
 
+class Gaps(NamedTuple):
+    """What a thin copy lacks."""
+
+    paths: tuple[str, ...]
+    chunks: int  # a bit set: those that have bytes of no other file
+
+
 class Listing:
     """The entries of a folder, and the position of each file's bytes in its stream."""
 
-    def __init__(self, entries: Iterable[Entry], chunk_size: int) -> None:
+    def __init__(self, entries: Iterable[Entry], chunk_size: int, *, may_be_empty: bool = False) -> None:
         """Build a listing from entries in any order. Raises `ArtifactRefused` for an invalid entry."""
         self.entries = tuple(sorted(entries))
+        self.published = self.entries  # They differ from `entries` only in a thin copy.
+        self.gaps: Gaps | None = None
         self.chunk_size = chunk_size
-        _check(self.entries)
+        if self.entries or not may_be_empty:
+            _check(self.entries)
         listed: bytes = msgpack.packb([_packed(entry) for entry in self.entries])
         if len(listed) > MAX_LISTING_BYTES:
             raise ArtifactRefused(f"the names of its files take more than {MAX_LISTING_BYTES >> 20} MiB")
@@ -130,6 +148,52 @@ class Listing:
                 found[part.file].append((start, start + part.length))
         return found
 
+    def chunks_of(self, is_taken: Callable[[int], bool]) -> int:
+        """Return the bit set of the chunks with bytes of the listing, or of a taken file, given by index."""
+        runs: list[list[int]] = []  # Setting the bits of each of 100,000 files would take quadratic time.
+        for start, part in zip(self._starts, self._parts, strict=True):
+            if part.file < 0 or is_taken(part.file):
+                first = start // self.chunk_size
+                end = -(-(start + part.length) // self.chunk_size)
+                if runs and first <= runs[-1][1]:
+                    runs[-1][1] = end
+                else:
+                    runs.append([first, end])
+        return sum((1 << end) - (1 << first) for first, end in runs)
+
+    def files_in(self, chunks: int) -> set[int]:
+        """Return the indices of the files that have bytes in any of these chunks, given as a bit set."""
+        parts = (self.parts(index * self.chunk_size, self.chunk_size) for index in bits_of(chunks))
+        return {part.file for some in parts for part in some if part.file >= 0}
+
+    def lacking(self, files: Collection[int]) -> "Listing":
+        """Return the listing of a copy that lacks the files with these indices. Its stream is the same."""
+        stored = copy.copy(self)
+        stored.entries = tuple(
+            entry._replace(path=f"{GAP_PREFIX}{number}") if number in files else entry
+            for number, entry in enumerate(self.published)
+        )
+        stored.gaps = None
+        if files:
+            absent = self.chunks_of(lambda _: True) ^ self.chunks_of(lambda number: number not in files)
+            stored.gaps = Gaps(tuple(self.published[number].path for number in sorted(files)), absent)
+        return stored
+
+    @property
+    def may_have_gaps(self) -> bool:
+        """Whether the hidden names of a thin copy are free. An author may publish a copy of one."""
+        return not any(entry.path.startswith(GAP_PREFIX) for entry in self.published)
+
+    def without(self, is_excluded: Callable[[str], bool]) -> "Listing":
+        """Return the listing of another folder, which lacks the excluded entries and the symlinks to them."""
+        entries = [
+            entry
+            for entry in self.published
+            if not is_excluded(entry.path) and not (entry.target and is_excluded(_resolved(entry)))
+        ]
+        has_file = any(entry.is_file for entry in entries)
+        return Listing(entries if has_file else (), self.chunk_size, may_be_empty=True)
+
     def whole_chunks(self) -> Iterator[tuple[int, int, int]]:
         """Yield (file index, first chunk, chunk count) for every file with at least one full chunk."""
         for start, part in zip(self._starts, self._parts, strict=True):
@@ -165,6 +229,10 @@ def read_listing(packed: bytes, size: int, chunk_size: int) -> Listing:
     if listing.size != size:
         raise ArtifactRefused(f"its files and their listing add up to {listing.size} bytes, not {size}")
     return listing
+
+
+def _resolved(link: Entry) -> str:
+    return normpath(join(dirname(link.path), link.target))
 
 
 def _packed(entry: Entry) -> tuple[Any, ...]:

@@ -30,6 +30,7 @@ from ringgossip.protocol.core import (
     ArchiveRecords,
     BeginPartial,
     CheckLocation,
+    ChooseChunks,
     Drop,
     Effect,
     Emit,
@@ -119,6 +120,7 @@ class DiskEffects:
             Reserve: self.reserve,
             FindPages: self.find_pages,
             BeginPartial: self.begin_partial,
+            ChooseChunks: self.choose_chunks,
             Abandon: self.abandon,
             Finalise: self.finalise,
             Drop: self.drop,
@@ -329,10 +331,20 @@ class DiskEffects:
 
         self._submit_in_order(
             record.root,
-            lambda: self._store.begin_partial(record, manifest, effect.base),
+            lambda: self._store.begin_partial(record, manifest, effect.base, effect.skipping),
             opened,
             lambda reason: self._host.core.rejected(record, reason, False, _now()),
             record.size <= TINY_BYTES,
+        )
+
+    def choose_chunks(self, effect: ChooseChunks) -> None:
+        """Ask the store which chunks of a folder are needed next."""
+        record = effect.record
+        self._submit_in_order(
+            record.root,
+            lambda: self._store.still_needed(record.root),
+            lambda needed: self._host.core.chunks_chosen(record.root, needed, _now()),
+            lambda reason: self._host.core.rejected(record, reason, False, _now()),
         )
 
     def _copy(self, root: bytes, copying: int) -> None:
@@ -384,7 +396,7 @@ class DiskEffects:
             self._perform(self._host.core.rejected(record, explain(error), final, _now()))
 
         def done(path: Path) -> None:
-            self._perform(self._host.core.finalised(record, str(path), _now()))
+            self._perform(self._host.core.finalised(record, str(path), _now(), self._store.gaps_of(record)))
             if record.size >= threshold(SPARE_FROM):
                 self._pools.copiers.submit(self._store.build_spares, _nothing, self._failed)
 

@@ -30,7 +30,8 @@ results of slow effects come back as inputs of `PeerCore`:
     FindPages(root, pages)       pages_found(root, found, now): {page hash: bytes}
     BeginPartial(record, m)      partial_ready(root, have, copying, now), then while `copying` is not empty:
                                  chunks_copied(root, copied, failed, now)
-    Finalise(record, ...)        finalised(record, path, now) | rejected(record, reason, final, now):
+    ChooseChunks(record)         chunks_chosen(root, those needed next, now) | rejected(record, ...)
+    Finalise(record, ...)        finalised(record, path, now, gaps) | rejected(record, reason, final, now):
                                  `final` if the content is at fault rather than the disk
     (a held copy is damaged)     copy_lost(record, reason, now, whether the user deleted its source)
     (an unknown file is a copy)  copy_found(record, now)
@@ -60,6 +61,7 @@ Conventions:
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
@@ -68,9 +70,11 @@ from ringgossip._base.frozen import frozen
 from ringgossip.content.archive import ArchiveEntry, ArchiveStore
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
+from ringgossip.content.folders import Gaps
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import NO_ATTRS, ArtifactKey, Record, VersionAttributes
 from ringgossip.events import Event
+from ringgossip.filters import Skipping
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.jobs import Job
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
@@ -285,6 +289,14 @@ class BeginPartial:
     record: Record
     manifest: Manifest
     base: bytes = b""
+    skipping: Skipping | None = None  # the files of a folder that need not be downloaded
+
+
+@frozen
+class ChooseChunks:
+    """Find the chunks that a download which skips files needs next. Only the store has a folder's listing."""
+
+    record: Record
 
 
 @frozen
@@ -501,6 +513,7 @@ Effect = (
     | PersistCertificate
     | Reserve
     | FindPages
+    | ChooseChunks
     | BeginPartial
     | Abandon
     | Finalise
@@ -904,4 +917,5 @@ class Restored:
     keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
     history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
+    gaps: Mapping[Record, Gaps] = field(default_factory=dict)  # of the `holdings` that are thin copies
     archive: ArchiveStore | None = None  # the ended records that `records` leaves out

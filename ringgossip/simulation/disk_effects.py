@@ -8,6 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+from ringgossip._base.bit_set import full_set
+from ringgossip.content.chunks import chunk_count
 from ringgossip.identity import PeerId
 from ringgossip.protocol import core
 from ringgossip.protocol.core import LINK, AcceptBody, Effect, Published, Send, SendChunk, SendPages
@@ -172,6 +174,12 @@ class DiskEffects:
 
         self.later(_READY_SECONDS, answer)
 
+    def _choose_chunks(self, effect: core.ChooseChunks) -> None:
+        """A simulated folder has no listing, so it has no file to skip."""
+        record = effect.record
+        everything = full_set(chunk_count(record.size, record.chunk_size))
+        self.later(_READY_SECONDS, lambda now: self._core().chunks_chosen(record.root, everything, now))
+
     def _begin_partial(self, effect: core.BeginPartial) -> None:
         disk, root = self.disk, effect.record.root
 
@@ -284,6 +292,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     core.Reserve: DiskEffects._reserve,
     core.FindPages: DiskEffects._find_pages,
     core.BeginPartial: DiskEffects._begin_partial,
+    core.ChooseChunks: DiskEffects._choose_chunks,
     core.Abandon: lambda effects, effect: effects.disk.abandon(effect.root, effect.keep),
     core.Finalise: DiskEffects._finalise,
     core.Drop: DiskEffects._drop,

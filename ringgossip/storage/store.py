@@ -15,6 +15,7 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import IO, Final
 
@@ -25,10 +26,11 @@ from ringgossip._base.disks import threshold
 from ringgossip._base.paths import exists, is_file
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.chunks import chunk_count, chunk_length
-from ringgossip.content.folders import Listing
+from ringgossip.content.folders import Gaps, Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import StoreError
+from ringgossip.filters import Skipping
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading
 from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.catalog.authorship import UNHEARD
@@ -473,7 +475,8 @@ class Store:
         view = into[:length] if into is not None else memoryview(bytearray(length))
         if len(view) < length:
             raise ChunkMissing(f"a chunk of {length} bytes does not fit")
-        if complete:
+        is_skipped = all(stored.lacks(index) for stored in self._holdings.table.stored_files(root))
+        if complete and not is_skipped:
             self._holdings.reader.read(root, index, view)
         else:
             self._receiving.read(root, index, view)
@@ -570,12 +573,20 @@ class Store:
 
     # --- receiving --------------------------------------------------------------------------------
 
-    def begin_partial(self, record: Record, manifest: Manifest, base: bytes = b"") -> tuple[int, int]:
+    def begin_partial(
+        self, record: Record, manifest: Manifest, base: bytes = b"", skipping: Skipping | None = None
+    ) -> tuple[int, int]:
         """Open or resume the partial file; return (have, copying) as bit sets. Then call `copy_local`.
 
         `base` is the root of the locally stored delta base, or empty for none.
         """
-        return self._receiving.begin(record, manifest, base, users_files=self.users_files(record))
+        return self._receiving.begin(
+            record, manifest, base, users_files=self.users_files(record), skipping=skipping
+        )
+
+    def still_needed(self, root: bytes) -> int:
+        """Return the chunks that a download which skips files needs next, as a bit set; 0 if it is done."""
+        return self._receiving.still_needed(root)
 
     def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
         """Verify a chunk against the manifest, and against `hash_` if given, then write it.
@@ -682,7 +693,7 @@ class Store:
         stored = self._holdings.table.version(record)
         if stored is not None and stored.source is not None:
             return not binding and not stored.predecessors and not self._sources.is_deleted(record)
-        if binding and record == self.overlays.shedding:
+        if binding and (record == self.overlays.shedding or self.gaps_of(record) is not None):
             return False
         return stored is not None and self._holdings.reader.is_unchanged(stored)
 
@@ -732,7 +743,7 @@ class Store:
         count = chunk_count(record.size, record.chunk_size)
         end = min(count, start + max(1, budget // record.chunk_size))
         self._holdings.reader.inspect(stored)
-        for index in range(start, end):
+        for index in filterfalse(stored.lacks, range(start, end)):
             view = buffer[: chunk_length(index, record.size, record.chunk_size)]
             self._holdings.reader.read_file(stored, index, view)
             if not self._holdings.reader.matches(record.root, index, view):
@@ -820,6 +831,11 @@ class Store:
             is_start = any(one.signature.inode == stored.signature.inode for one in newest)
             return self._layout.replica_path(*record.key) if is_start else None
         return stored.path if stored is not None and stored.own is None else None
+
+    def gaps_of(self, record: Record) -> Gaps | None:
+        """Return what our copy of a version lacks, if it is thin. Never blocks."""
+        stored = self._holdings.table.version(record)
+        return None if stored is None else stored.gaps
 
     def held_listing(self, record: Record) -> Listing | None:
         """Return the files of a folder's version, if it is stored. Never blocks."""

@@ -59,7 +59,7 @@ def check_arrived_folder(kind: str, top: Path, listing: Listing) -> str | None:
     """Return why a downloaded folder must not become visible, or None."""
     if KINDS[kind].live:
         return f"{kind} must be published as single files, not as a folder"
-    if (reason := _missing(top, listing)) is not None:
+    if listing.gaps is None and (reason := _missing(top, listing)) is not None:
         return reason
     for path in _checked(kind, listing):
         if (reason := check_arrival(kind, top / path)) is not None:
@@ -69,7 +69,8 @@ def check_arrived_folder(kind: str, top: Path, listing: Listing) -> str | None:
 
 def _checked(kind: str, listing: Listing) -> list[str]:
     endings = _CHECKED.get(kind, ("",))
-    return [entry.path for entry in listing.entries if entry.is_file and entry.path.endswith(endings)]
+    here = (entry for entry, published in zip(listing.entries, listing.published) if entry == published)
+    return [entry.path for entry in here if entry.is_file and entry.path.endswith(endings)]
 
 
 def _missing(top: Path, listing: Listing) -> str | None:

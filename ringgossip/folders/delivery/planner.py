@@ -83,6 +83,7 @@ class Planner:
         self.query = query
         self._all = all_
         self._wake = wake
+        self._listing_of = listing_of
         self._scored = ScoredFolders(query, listing_of, self.entry)
         self.rules: Sequence[DeliverRule] = ()
         self.shared_kinds: Container[str] = ()  # those that this node publishes from this very folder
@@ -366,7 +367,18 @@ class Planner:
         )
         links = may_link(rule, mirrored) and not (is_of_a_save and link_would_run_ahead(record))
         links = links or (mirrored and stays_a_link(self.query, record, rule))
-        return PutVersion(record, bundle, links and not must_copy, not_before, swap)
+        links = links and not must_copy and not self._leaves_out_files(rule, record)
+        return PutVersion(record, bundle, links, not_before, swap)
+
+    def _leaves_out_files(self, rule: DeliverRule, record: Record) -> bool:
+        """Return whether a rule excludes a file of a folder, which a link to the replica would show."""
+        if not record.is_folder or not rule.exclude:
+            return False
+        listing = self._listing_of(record)
+        if listing is None:
+            return True  # It is on a shared disk, and only the node that stored it has the listing.
+        excluded = rule.excluded_inside(record.name)
+        return any(excluded.has(entry.path) for entry in listing.published)
 
     def is_up_to_date(self, slot: Slot, now: float, mirrored: bool) -> bool:
         """Return whether a check of a slot would change nothing, provided that its path is as we left it.

@@ -38,7 +38,7 @@ class ScoredFolders:
         folder = name.name.removesuffix("/") + "/"
         versions = self._query.named(name.kind, folder)
         if listings := list(filter(None, map(self._listing_of, versions))):
-            files = (file.path for listing in listings for file in listing.entries if file.is_file)
+            files = (file.path for listing in listings for file in listing.published if file.is_file)
             return any(fits(folder + path, rule.match) for path in files)
         if any(map(self._query.has_shared_copy, versions)):
             return True  # Another node stores it on a disk that we share, and only that node has the listing.

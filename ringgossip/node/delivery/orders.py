@@ -8,11 +8,12 @@ from pathlib import Path
 from ringgossip._base.paths import exists
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.filters import fits
+from ringgossip.filters import NOTHING_EXCLUDED, fits
 from ringgossip.folders.delivery.planner import PutVersion
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import Selection
+from ringgossip.protocol.catalog.delivered import Files
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.storage.delivery.appending import Chunks
@@ -132,6 +133,10 @@ class Orders:
         appends = KINDS[record.kind].appends
         if source is None and not appends:
             return None
+        excluded = rule.excluded_inside(record.name) if record.is_folder else NOTHING_EXCLUDED
+        gaps = core.query.gaps_of(record)
+        if gaps is not None and not all(map(excluded.has, gaps.paths)):
+            return None  # This rule is new, and the files that it takes are yet to arrive.
         shares = self.shares_at(slot.path)
         mirrored = any(share.mirror for share in shares)
         # A restored file is not going to be published, so it is reported without that delay.
@@ -157,7 +162,8 @@ class Orders:
                     files.remove(slot.path)  # An original is not ours, and is only forgotten.
                 return None
             # Our own snapshot of a large file may be a delta, which has no path.
-            chunks = self.chunks_of(record) if appends else None
+            may_be_part = excluded.exclude and store.path_of(record) is not None
+            chunks = self.chunks_of(record) if appends or may_be_part else None
             if source is None and chunks is None:
                 raise Unsettled
             links = put.link and source is not None
@@ -166,6 +172,8 @@ class Orders:
                 slot.path,
                 LocalCopy(record, path, store.listing(record), store.header_of(record), chunks),
                 bundle,
+                excluded=excluded,
+                published_files=self._files_sent(shares, own),
                 link=links,
                 run=bool(rule.run),
                 replace=rule.replace and not must_stay,
@@ -187,6 +195,13 @@ class Orders:
             )
 
         return work
+
+    def _files_sent(self, shares: list[ShareFolder], own: Record | None) -> Files | None:
+        """Return `Order.published_files`. Blocks."""
+        if own is None or not any(share.exclude for share in shares):
+            return None
+        listing = self._engine.store.listing(own)
+        return None if listing is None else listing.entries
 
     def _keeper_of(self, own: Record) -> Callable[[], dict[str, bytes] | None] | None:
         """Return `Order.keep_in_store` if our version is a save. A file that was only found gets a backup."""

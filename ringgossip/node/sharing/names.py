@@ -102,7 +102,7 @@ class SharedNames:
         listing = None if record is None else self._engine.store.held_listing(record)
         if listing is None or not settling.share.exclude:
             return False
-        published = {name + entry.path for entry in listing.entries}
+        published = {name + entry.path for entry in listing.published}
         if not published.issuperset(settling.scanner.paths_of(name)):
             return False
         read = partial(folder_signature, settling.share.folder / name, listing)

@@ -107,7 +107,7 @@ class VersionVerbs:
         """
         self._engine.require_open()
         kind, name = self._engine.kind_of(kind), require_artifact_name(name)
-        request = WaitRequest(kind, name, origin, newer_than, version, timeout)
+        request = WaitRequest(kind, name, origin, newer_than, version, timeout, is_whole=not delivered)
         if "/" not in name.removesuffix("/") or KINDS[kind].live:
             return await self._wait_for_artifact(request, delivered)
         return await wait_inside_folders(

@@ -73,13 +73,13 @@ class Gaps:
         if not (newest.withdrawn and self._catalog.is_rotated_out(newest)) or newest.attrs.renamed:
             return None  # It was not rotated away.
         is_missing = self._contents.sequence(record.key) < record.sequence
-        return record if is_missing and self._inventory.holds(record) else None
+        return record if is_missing and self._inventory.holds_whole(record) else None
 
     def _latest_usable(self, lacking: Record) -> Record | None:
         held_version = self._saves.version(lacking.key.hash)
         if held_version is not None and not held_version.withdrawn:
             return held_version
-        visible = self._versions.visible(lacking.key)
+        visible = self._versions.visible_whole(lacking.key)
         if visible is None or self._successors.target(visible) is not Presence.AWAITED:
             return visible
         # A bucket that never catches up gets the pointer to the checkpoint that it has.
@@ -97,7 +97,7 @@ class Gaps:
     def _kept(self, newest: Record) -> list[Record]:
         """Return the older versions that we hold, and that no later one replaces in the bucket."""
         held = self._versions.predecessors_of(newest.key)
-        visible = self._versions.visible(newest.key)
+        visible = self._versions.visible_whole(newest.key)
         if visible is not None and descent(visible, newest).may_lack_data:
             held = [*held, visible]
         kept = list(filter(is_replicated_when_old, held))
@@ -116,6 +116,6 @@ class Gaps:
         for record, claims in held.items():
             later = {other.root for other in known if other.sequence > record.sequence}
             is_history = Claim.LAST_VERSIONS in claims and Claim.PREDECESSOR not in claims
-            if is_history and len(later) < newest.attrs.versions:
+            if is_history and self._inventory.holds_whole(record) and len(later) < newest.attrs.versions:
                 history.append(record)
         return history

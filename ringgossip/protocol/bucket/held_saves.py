@@ -111,7 +111,7 @@ class HeldSaves:
             self._end_turn(self._hold_of[key_hash], record)
             return
         is_recreated = record.sequence <= (self._catalog.get(record.key) or record).attrs.since
-        if is_recreated or not (record.withdrawn or self._inventory.holds(record)):
+        if is_recreated or not (record.withdrawn or self._inventory.holds_whole(record)):
             self.leave(key_hash)
 
     def leave(self, key_hash: bytes) -> None:

@@ -78,7 +78,7 @@ class JointSteps:
         step = self._steps.of(record)
         if record.withdrawn:
             return step if record.attrs.partners else None  # What the user has ended does not wait.
-        if not self._inventory.holds(record):
+        if not self._inventory.holds_whole(record):
             return None  # The caller pulls it.
         if step is not None:
             is_counting = self._catalog.latest(record.kind, record.name) == record
@@ -114,10 +114,10 @@ class JointSteps:
         """Return whether all machines have saved a step, and we have each file that we are to upload."""
         unsent = filter(self._is_unsent, step.saved)
         awaited = (file for file in unsent if self._holders.may_receive(self._me, file))
-        return not step.is_partial and all(map(self._inventory.holds, awaited))
+        return not step.is_partial and all(map(self._inventory.holds_whole, awaited))
 
     def _sendable(self, step: Step) -> list[Record]:
-        return [file for file in step.files if self._is_unsent(file) and self._inventory.holds(file)]
+        return [file for file in step.files if self._is_unsent(file) and self._inventory.holds_whole(file)]
 
     def _saved_with(self, step: Step) -> Iterator[Record]:
         """Yield the versions outside a step that its files name. `latest` may have a later one by now."""

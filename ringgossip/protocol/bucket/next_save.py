@@ -49,7 +49,9 @@ class NextSave:
         """Hold the newest save of a file, if it overwrites earlier ones and can be uploaded whole."""
         held = self._held
         newest = self._catalog.in_memory(key_hash)
-        record = None if newest is None or held.version(key_hash) else self._versions.visible(newest.key)
+        record = (
+            None if newest is None or held.version(key_hash) else self._versions.visible_whole(newest.key)
+        )
         # Each version of `latest` must go up, because any step may be the one that the bucket gets whole.
         if record is None or record.sequence == 1 or is_saved_pointer(record):
             return
@@ -68,7 +70,7 @@ class NextSave:
         """Return the files of a version's save, if all of them are our newest versions."""
 
         def visible(name: str) -> list[Record]:
-            return list(filter(None, [self._versions.visible(record.key._replace(name=name))]))
+            return list(filter(None, [self._versions.visible_whole(record.key._replace(name=name))]))
 
         if (index_name := index_of(record.name)) is not None:  # Shards name no partners, except in a mirror.
             index = visible(index_name)
@@ -106,7 +108,7 @@ class NextSave:
         files = list(filter(self._is_of_step, self._placement.save_of(record).files.values()))
         self._step = {file for file in files if is_large or file.size <= LARGE}
         for file in files:
-            if self._is_queued(file.key.hash) and self._versions.visible(file.key) == file:
+            if self._is_queued(file.key.hash) and self._versions.visible_whole(file.key) == file:
                 self.queued(file)
 
     def queued(self, record: Record) -> None:

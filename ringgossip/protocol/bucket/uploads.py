@@ -418,7 +418,7 @@ class Uploads:
         """Return whether a tombstone awaits its successor, a pointer its target, or a file a save."""
         if lacking.withdrawn:
             return self._me in writers and self._awaits_successors(lacking)
-        return uploadable is None and self._versions.visible(lacking.key) == lacking
+        return uploadable is None and self._versions.visible_whole(lacking.key) == lacking
 
     def _schedule(self, record: Record, pending: _PendingUpload, writers: list[PeerId], now: float) -> Out:
         """Decide about a version that we hold and the bucket lacks."""
@@ -487,6 +487,7 @@ class Uploads:
             return []
         if not self._wants.our_verdict(record):
             self._demand.request(record.key, record.sequence)
+        self._demand.request_whole(record, is_backup=True)
         return self._transfer.want(record, now)
 
     # --- starting jobs ----------------------------------------------------------------------------
@@ -650,7 +651,7 @@ class Uploads:
         return [
             record
             for record in records
-            if self._versions.visible(record.key) is None
+            if self._versions.visible_whole(record.key) is None
             and self._holders.is_ours_to_write(record)
             and not self._holders.may_receive(self._me, record)
         ]

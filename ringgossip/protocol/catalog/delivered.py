@@ -31,6 +31,8 @@ class Content(NamedTuple):
     # A database's published header, in hex. With it, a reader's switch to WAL mode is no modification.
     header: str = ""
     files: Files | None = None  # of a folder, in which only these are ours. None: all are.
+    # If `exclude` has left entries of a folder out: the root of the rest, in hex, whose size `size` then is.
+    part: str = ""
 
     @classmethod
     def of(cls, record: Record, header: bytes = b"") -> "Content":

@@ -144,7 +144,8 @@ class Lifecycle:
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.from_bucket = self._availability.from_bucket(record)
         self._slots.add(pull)
-        if self._inventory.holds_content(record):
+        pull.skipping = self._demand.skipping(record)
+        if self._inventory.holds_content(record) and not self._inventory.is_thin(record):
             # Only the metadata is new, so no chunk is transferred or copied.
             pull.phase = Phase.FINISHING
             return [self._finalising(record)]

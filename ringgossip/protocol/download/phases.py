@@ -6,10 +6,11 @@ are copied. When peers or the bucket have supplied the rest, the version is fina
 
 from collections.abc import Callable
 
+from ringgossip._base.bit_set import without
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStarted
-from ringgossip.protocol.core import BeginPartial, BucketNeeded, Emit, Finalise, FindPages, Out
+from ringgossip.protocol.core import BeginPartial, BucketNeeded, ChooseChunks, Emit, Finalise, FindPages, Out
 from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.pull import Phase, Pull
@@ -120,7 +121,8 @@ class Phases:
         pull.builder = None
         pull.manifest = manifest
         pull.phase = Phase.PREPARING
-        return [BeginPartial(pull.record, manifest, b"" if pull.base is None else pull.base.root)]
+        base = b"" if pull.base is None else pull.base.root
+        return [BeginPartial(pull.record, manifest, base, pull.skipping)]
 
     def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> Out:
         """Start requesting chunks, now that the partial file is open."""
@@ -134,13 +136,31 @@ class Phases:
         self._inventory.chunks_at_peers[root] = pull.holders
         missing = pull.count - pull.have.count
         out: Out = [Emit(TransferStarted(record.key.text, record.sequence, record.size, missing))]
-        if pull.from_bucket and pull.needed:
-            out.append(BucketNeeded(record, pull.needed))
-            pull.copying, pull.needed = pull.copying | pull.needed, 0
-        elif not pull.complete:
+        if pull.from_bucket:
+            out += self._fetch_from_bucket(pull)
+        elif not pull.complete or pull.skipped:
             # Now that we can track which chunks each holder has, ask the holders for their chunk sets.
             pull.search_at = now
             out += self._search.send_interest(pull, now)
+        return out + self.proceed(pull, now)
+
+    def _fetch_from_bucket(self, pull: Pull) -> Out:
+        needed, pull.needed = pull.needed, 0
+        pull.copying |= needed
+        return [BucketNeeded(pull.record, needed)] if needed else []
+
+    def chunks_chosen(self, root: bytes, needed: int, now: float) -> Out:
+        """Request the chunks that the store needs next of a folder; finalise a thin copy if it needs none."""
+        pull = self._slots.by_root.get(root)
+        if pull is None or not pull.is_choosing:
+            return []
+        pull.is_choosing = False
+        pull.last_progress = now
+        pull.needed |= needed & pull.skipped
+        pull.skipped = without(pull.skipped, needed)
+        if pull.complete:
+            return self._finalise(pull, now)
+        out = self._fetch_from_bucket(pull) if pull.from_bucket else []
         return out + self.proceed(pull, now)
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> Out:
@@ -150,16 +170,21 @@ class Phases:
             return []
         pull.copied(copied, failed, now)
         if pull.from_bucket and pull.needed and not pull.copying:  # A local copy has failed.
-            pull.copying, pull.needed = pull.needed, 0
-            return [BucketNeeded(pull.record, pull.copying)]
+            return self._fetch_from_bucket(pull)
         return self.proceed(pull, now)
 
     def proceed(self, pull: Pull, now: float) -> Out:
         """Finalise a complete download, or request more of it."""
-        if pull.complete:
-            pull.phase = Phase.FINISHING
-            return [self._finalising(pull.record), *self._scheduler.fill(now)]
-        return self._search.add_holders(pull, now) + self._scheduler.fill(now)
+        if not pull.complete or pull.is_choosing:
+            return self._search.add_holders(pull, now) + self._scheduler.fill(now)
+        if pull.skipped:
+            pull.is_choosing = True
+            return [ChooseChunks(pull.record), *self._scheduler.fill(now)]
+        return self._finalise(pull, now)
+
+    def _finalise(self, pull: Pull, now: float) -> Out:
+        pull.phase = Phase.FINISHING
+        return [self._finalising(pull.record), *self._scheduler.fill(now)]
 
     def finalised(self, record: Record, now: float) -> Out:
         """Free the slot of a version that is now visible."""

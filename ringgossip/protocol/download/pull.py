@@ -9,6 +9,7 @@ from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
+from ringgossip.filters import Skipping
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.chunk_picker import Availability
@@ -69,8 +70,8 @@ class Stripes:
 class Pull:
     """The state of one download. `needed` are the chunks that have not been requested yet.
 
-    In the pulling phase, every chunk is in exactly one of `have`, `copying`, `needed` and `asked`. A record's
-    size is untrusted, so nothing here grows with it until the manifest is verified.
+    In the pulling phase, every chunk is in exactly one of `have`, `copying`, `needed`, `asked` and `skipped`.
+    A record's size is untrusted, so nothing here grows with it until the manifest is verified.
     """
 
     record: Record
@@ -88,6 +89,9 @@ class Pull:
     have: BitSet = field(default_factory=lambda: BitSet(0))
     copying: int = 0
     needed: int = 0
+    skipping: Skipping | None = None  # the files of a folder that it leaves out
+    skipped: int = 0  # With `skipping`: the chunks that the store has not asked for so far.
+    is_choosing: bool = False  # It waits for the result of `ChooseChunks`.
     asked: dict[int, int] = field(default_factory=dict)  # chunk -> how many peers were asked
     availability: Availability = field(default_factory=Availability)
     # The chunks that each peer has: `ALL`, or a bit set. A partial holder's set is 0 until the manifest is
@@ -170,6 +174,9 @@ class Pull:
         self.have = BitSet.of(self.count, have)
         self.copying = without(copying & everything, have)
         self.needed = everything ^ have ^ self.copying
+        if self.skipping is not None:  # The last chunk has the end of the listing, which shows the rest.
+            self.skipped = self.needed & full_set(self.count - 1)
+            self.needed ^= self.skipped
         self.phase = Phase.PULLING
         self.last_progress = now
         self.meter.restart(now)
@@ -178,14 +185,16 @@ class Pull:
     def awaits_disk(self) -> bool:
         """Whether its next step depends only on our own disk."""
         if self.phase is Phase.PULLING:
-            return bool(self.copying) and not (self.needed or self.asked or self.from_bucket)
+            return bool(self.copying or self.is_choosing) and not (
+                self.needed or self.asked or self.from_bucket
+            )
         if self.phase is Phase.RESERVING:
             return not self.from_bucket  # This phase includes reading the manifest from the bucket.
         return self.phase is not Phase.MANIFEST
 
     @property
     def complete(self) -> bool:
-        """Whether every chunk is stored and verified."""
+        """Whether every chunk is stored and verified, except for those `skipped`."""
         return self.phase is Phase.PULLING and not self.needed and not self.copying and not self.asked
 
     def take(self, indices: list[int]) -> None:
@@ -216,6 +225,7 @@ class Pull:
             bit = 1 << index
             self.needed = without(self.needed, bit)
             self.copying = without(self.copying, bit)
+            self.skipped = without(self.skipped, bit)
         self.last_progress = now
         self.stall_reported = False
         self.bytes_received += amount
@@ -236,7 +246,9 @@ class Pull:
         failed = without(failed & self.copying, done)
         self.copying ^= done ^ failed
         self.have.add_all(done)
-        self.needed |= failed
+        if self.skipping is not None:
+            self.skipped |= failed & full_set(self.count - 1)
+        self.needed |= without(failed, self.skipped)
         self.last_progress = now
 
     # --- holders -------------------------------------------------------------------

@@ -71,6 +71,7 @@ class Transfer:
         quotas: Quotas | None = None,
         substitute: Callable[[Record], Record | None] = lambda record: record,
         is_requested: Callable[[Record], bool] = lambda record: False,
+        holds_enough: Callable[[Record, float], bool] | None = None,
         bucket: BucketSource | None = None,
         lag: Lag | None = None,
     ) -> None:
@@ -82,12 +83,14 @@ class Transfer:
         `suspected` returns whether a peer is suspected to be down; it is then tried last, not excluded.
         `substitute` maps a version that no living member holds to the one to download instead, if any.
         `is_requested` returns whether a caller needs exactly this version, and no later one.
+        `holds_enough` returns whether our copy of a version needs no download; a thin one may.
         """
         self._settings = settings
         self._rules = rules
         self._demand = demand
         self._inventory = inventory
         self._substitute = substitute
+        self._holds_enough = holds_enough or (lambda record, now: inventory.holds(record))
         lag = lag or Lag()
         queue = DownloadQueue(kinds_by_rank(rules.kinds), rng)
         backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
@@ -195,7 +198,7 @@ class Transfer:
         if surviving is None:
             return []
         record = surviving
-        if record.hash in self.backlog.invalid or self._inventory.holds(record):
+        if record.hash in self.backlog.invalid or self._holds_enough(record, now):
             return []
         if record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MAX_SMALL:
             return self.backlog.reject(record, f"it has too many chunks of only {record.chunk_size} bytes")

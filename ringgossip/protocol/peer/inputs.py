@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.passes import SMALL_BYTES, rest_after
+from ringgossip.content.folders import Gaps
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
@@ -151,7 +152,7 @@ class PeerCore:
                 continue
             # Many small files would delay our first answer. The first rescan finds them, in batches.
             can_wait = is_large_catalog and record.size <= SMALL_BYTES and not KINDS[record.kind].essential
-            if can_wait or m.inventory.holds(record):
+            if can_wait or m.wants.holds_enough(record, now):
                 continue
             if m.demand.is_backup_copy(record) and not m.demand.is_requested(record):
                 continue  # Backup holders are chosen by the rescan that follows once membership has settled.
@@ -638,9 +639,10 @@ class PeerCore:
 
     # --- disk and chunks --------------------------------------------------------------------------
 
-    def finalised(self, record: Record, path: str, now: float) -> list[Effect]:
-        """Handle a downloaded copy that is now verified and visible."""
+    def finalised(self, record: Record, path: str, now: float, gaps: Gaps | None = None) -> list[Effect]:
+        """Handle a downloaded copy that is now verified and visible. It has `gaps` if it is thin."""
         m = self.machines
+        m.inventory.set_gaps(record, gaps)
         return finish(m, on_copies.on_download_finalised(m, record, path, now), now)
 
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
@@ -711,6 +713,11 @@ class PeerCore:
         """Record which chunks were, or could not be, copied from elsewhere in our store."""
         m = self.machines
         return finish(m, m.transfer.phases.chunks_copied(root, copied, failed, now), now, TRANSFERS)
+
+    def chunks_chosen(self, root: bytes, needed: int, now: float) -> list[Effect]:
+        """Handle the result of `ChooseChunks`."""
+        m = self.machines
+        return finish(m, m.transfer.phases.chunks_chosen(root, needed, now), now, TRANSFERS)
 
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> list[Effect]:
         """Return exactly one `AcceptBody` or `DiscardBody` for an incoming chunk."""

@@ -377,6 +377,7 @@ class Machines:
     def _build_assignment(self, choose: Choose | None) -> None:
         """Construct the machines that decide which node gets a version."""
         self.demand = LocalDemand(
+            gaps_of=self.inventory.gaps_of,
             rules=self.rules,
             flags=self.flags,
             versions=self.versions,
@@ -384,6 +385,7 @@ class Machines:
             room_for_backup=lambda record: self.backups.ask_for_room(record),
         )
         self.wants: Wants = Wants(
+            inventory=self.inventory,
             rules=self.rules,
             membership=self.membership,
             flags=self.flags,
@@ -429,6 +431,7 @@ class Machines:
         """Construct the machine that downloads, from peers or from the bucket."""
         self.pending_fetches = PendingFetches(self.placement.bucket)
         self.transfer = Transfer(
+            holds_enough=self.wants.holds_enough,
             settings=self.settings.download,
             me=self.me,
             inventory=self.inventory,
@@ -724,6 +727,8 @@ class Machines:
             self.catalog.admit(record)
         holdings = self.trash.restore(restored.holdings, restored.flags)
         self.versions.restore(holdings, restored.history)
+        for record, gaps in restored.gaps.items():
+            self.inventory.set_gaps(record, gaps)
         for record in self.versions.all_visible():
             # This start may lack the folder that named the kind. No peer is sent such a version.
             if record.origin == self.name and record.kind in self.catalog.kinds:

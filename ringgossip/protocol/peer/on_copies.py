@@ -40,6 +40,9 @@ def on_download_finalised(m: Machines, record: Record, path: str, now: float) ->
     if m.versions.visible(record.key) == record:
         out.append(Emit(ArtifactCompleted(record.key.text, record.sequence, record.size, path)))
     out += m.transfer.phases.finalised(record, now)
+    is_idle = m.transfer.wanted(record.key) is None
+    if m.inventory.is_thin(record) and is_idle and not m.catalog.unlisted(record):
+        out += m.transfer.want(record, now)  # It does nothing unless the skipped files are needed too.
     return out
 
 
@@ -97,7 +100,8 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     m.bucket.uploads.on_artifact_changed(record, now)
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
-    out += m.requests.on_copy_confirmed(m.me, record.key.hash, record.sequence, now)
+    if not m.demand.lacks_needed_files(record):
+        out += m.requests.on_copy_confirmed(m.me, record.key.hash, record.sequence, now)
     m.expiry.schedule_sweep_for(record, now)
     newest_here = m.versions.visible(record.key) or record
     if newest_here.attrs.undoable:

@@ -153,6 +153,7 @@ class Queries(MemberQueries):
 
         # The copies on this node. An artifact's newest one is the visible one.
         self.holds = m.inventory.holds
+        self.gaps_of = m.inventory.gaps_of
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
         self.claimed_versions = m.versions.claimed_versions

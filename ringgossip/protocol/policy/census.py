@@ -23,7 +23,7 @@ from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
-from ringgossip.filters import Filter
+from ringgossip.filters import Filter, InnerExclusions, Skipping
 from ringgossip.identity import PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
@@ -128,6 +128,20 @@ def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
 def selects(peer: Candidate, record: Record) -> bool:
     """Return whether a peer's role, `want:` or filters select a version, regardless of all other rules."""
     return record.kind in wanted_kinds(peer) or first_match(peer.filters, record) is not None
+
+
+def skipping(peer: Candidate, record: Record) -> Skipping | None:
+    """Return the files that a peer may skip of a folder that it takes; None if it takes all, or nothing.
+
+    The nodes of a storage group share one download, which must be whole.
+    """
+    is_author = peer.name == record.origin
+    if not record.is_folder or is_author or peer.storage_group or record.kind in wanted_kinds(peer):
+        return None
+    rules = [wanted for wanted in peer.filters if wanted.matches(record.kind, record.name, record.metadata)]
+    if not rules or not all(rule.may_skip_inside(record.name) for rule in rules):
+        return None
+    return Skipping(tuple(InnerExclusions(rule.exclude, (record.name.removesuffix("/"),)) for rule in rules))
 
 
 def wanted_by_filter(name: str, matched: Filter) -> WantedBecause:
@@ -278,12 +292,17 @@ class Census:
         return self._narrowed[cache_key]
 
     def _filter_matches(self, record: Record) -> tuple[tuple[PeerId, Filter], ...]:
-        """Return the members that want a version because of a filter, each with that filter."""
+        """Return the members that want a version because of a filter, each with that filter.
+
+        One that may skip files is left out, because its copy would not count. It downloads those that it
+        takes all the same (`Wants.our_verdict`), and may be chosen as a backup holder for the rest.
+        """
         matches: list[tuple[PeerId, Filter]] = []
         for filters, peers in self._peers_by_filters.items():
             matching_filter = first_match(filters, record)
             if matching_filter is not None:
-                matches += [(peer, matching_filter) for peer in peers]
+                whole = (peer for peer in peers if skipping(self._members[peer], record) is None)
+                matches += [(peer, matching_filter) for peer in whole]
         return tuple(matches)
 
     def of_keepers(self, releasing: frozenset[PeerId]) -> "Census":

@@ -17,7 +17,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.events import ReceivingChanged
-from ringgossip.filters import with_filters
+from ringgossip.filters import Skipping, with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import all_kinds
@@ -35,6 +35,7 @@ from ringgossip.protocol.membership.node_metadata import (
 from ringgossip.protocol.policy.census import (
     Census,
     selects,
+    skipping,
     wanted_kinds,
     wants_some,
     with_narrowed_role,
@@ -286,6 +287,10 @@ class Rules:
     def takes(self, record: Record) -> bool:
         """Return whether our role, `want:` or filters select a version that is not outranked here."""
         return selects(self.myself(), record) and not self.is_outranked_for(self.me, record)
+
+    def skipping(self, record: Record) -> Skipping | None:
+        """Return the files of a folder that none of our rules takes, if there may be any."""
+        return skipping(self.myself(), record)
 
     def has_unconfirmed_expiry(self, record: Record) -> bool:
         """Return whether a version is listed only because no member confirms our clock."""

@@ -157,6 +157,7 @@ class WaitRequest(NamedTuple):
     newer_than: int | None = None
     version: int | None = None
     timeout: float = 60.0
+    is_whole: bool = False  # A folder must also have the files that `deliver:` skips.
 
 
 class Arrived(NamedTuple):

@@ -137,10 +137,16 @@ class Fetching:
             return "present", []
         if self._is_on_shared_disk(record):
             return "", self._shared_storage.on_user_request(record, now)
-        if self._versions.held_sequence(record.key) >= record.sequence:
+        if self._is_here(record):
             return "present", []
         self._demand.request(record.key, record.sequence, PRIORITIES[priority])
         return "", self._transfer.want(record, now, insist=True)
+
+    def _is_here(self, record: Record) -> bool:
+        held = self._versions.visible(record.key)
+        if held is None or held.sequence < record.sequence:
+            return False
+        return not self._demand.lacks_needed_files(held)
 
     def _is_on_shared_disk(self, record: Record) -> bool:
         if self._shared_storage.group_holder(record) is None:
@@ -164,18 +170,25 @@ class Fetching:
         self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False
     ) -> tuple[str, Out]:
         """Like `fetch`, but always download our own copy instead of using the shared disk."""
-        if self._versions.held_sequence(record.key) >= record.sequence:
+        if self._is_here(record):
             return "present", [] if is_backup else self.mark_requested_if_backup(record)
         code = self.refusal(self._me, record)
         if code:
             return code, []
-        stays_backup = is_backup and self._demand.is_backup_copy(record)
+        stays_backup = is_backup and self._demand.is_for_others(record)
         if stays_backup and not self._demand.has_room_for(record):
             return "disk", []
         self._demand.request(record.key, record.sequence, PRIORITIES[priority])
         out = [] if stays_backup else self._flags.mark_requested(record, PRIORITIES[priority])
         self._transfer.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
+
+    def fetch_whole(
+        self, record: Record, priority: int, limit: TokenBucket | None, now: float
+    ) -> tuple[str, Out]:
+        """Like `fetch`, also with the files of a folder that this node's rules skip."""
+        self._demand.request_whole(record)
+        return self.fetch(record, priority, limit, now)
 
     def mark_requested_if_backup(self, record: Record) -> Out:
         """Note that a user relies on a version, so that it is no backup copy any more."""
@@ -199,6 +212,7 @@ class Offers:
         self._inventory = context.inventory
         self._membership = context.membership
         self._authorship = authorship
+        self._demand = context.demand
         self._wants = context.wants
         self._flags = context.flags
         self._versions = context.versions
@@ -246,10 +260,11 @@ class Offers:
         now: float,
     ) -> tuple[str, Out]:
         """Accept or refuse one offered version, and start pulling it if accepted."""
-        is_here = self._versions.held_sequence(record.key) >= record.sequence
+        is_here = self._versions.whole_sequence(record.key) >= record.sequence
         if not is_here and not self._rebalancing.try_accept(record, offer, now):
             return "not_wanted", []
         if offer.asked:
+            self._demand.request_whole(record, is_backup=offer.backup)
             code, out = self._fetching.fetch(record, offer.priority, limit, now, offer.backup)
         elif is_here:
             code, out = "present", []
@@ -258,6 +273,8 @@ class Offers:
             freed = self._wants.want_despite_keep(record)
             verdict = self._wants.our_verdict(record) and self._transfer.quotas.verdict(record)
             code = verdict.code if isinstance(verdict, Refusal) else ""
+            if not code:
+                self._demand.request_whole(record, is_backup=True)
             out = freed if code else [*freed, *self._transfer.want(record, now)]
         if not code:
             if record.key.hash not in self._offerers and len(self._offerers) >= _MAX_OFFERERS:
@@ -327,7 +344,9 @@ class Offers:
             self._listed.clear()
         self._listed[slot] = now
         entries = [
-            entry_of(record) for record in self._inventory.versions() if message.kind in ("", record.kind)
+            entry_of(record)
+            for record in self._inventory.whole_versions()
+            if message.kind in ("", record.kind)
         ]
         return [
             Send(

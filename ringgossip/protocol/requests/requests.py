@@ -366,7 +366,7 @@ class Requests:
     def _fetch(self, request: Request, record: Record, now: float) -> tuple[str, Out]:
         if request.asked.only_wanted:
             return self._fetching.hurry(record, request.priority, now)
-        return self._fetching.fetch(record, request.priority, request.limit, now)
+        return self._fetching.fetch_whole(record, request.priority, request.limit, now)
 
     def _offer(self, request: Request, target: PeerId, rows: list[TargetState]) -> Out:
         # Persist before sending, so that a crash before the answer loses nothing.

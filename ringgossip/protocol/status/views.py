@@ -74,7 +74,7 @@ class Views:
         """Return one artifact with its holders."""
         complete, shown = self._inventory.holds(record), self._shared_storage.shared_copy(record.key)
         holders = set(map(self._name_of, self._placement.live_peers(self._holders(record))))
-        if complete:
+        if self._inventory.holds_whole(record):
             holders.add(self._name)
         if self._placement.bucket.has_exactly(record) and not record.withdrawn:
             holders.add(BUCKET_NAME)
@@ -224,5 +224,5 @@ class Search:
 
     def _has(self, node: PeerId | None, record: Record) -> bool:
         if node == self._membership.me:
-            return self._inventory.holds(record)
+            return self._inventory.holds_whole(record)
         return node in self._membership.alive() and self._replica_map.has_copy(node, record)

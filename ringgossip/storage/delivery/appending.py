@@ -10,7 +10,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.protocol.catalog.delivered import Content
-from ringgossip.storage.files.disk import read_at
+from ringgossip.storage.files.disk import AnyFile, read_at
 from ringgossip.storage.files.hashing import hash_file
 
 
@@ -22,7 +22,7 @@ class Chunks:
     read: Callable[[int], memoryview]
 
     @classmethod
-    def of_file(cls, fd: int, record: Record) -> "Chunks | None":
+    def of_file(cls, fd: AnyFile, record: Record) -> "Chunks | None":
         """Hash an open copy of a version; return None if it has other bytes."""
         step = record.chunk_size
         try:
@@ -31,9 +31,15 @@ class Chunks:
             return None
         if manifest.root != record.root:
             return None
-        return cls(manifest, lambda index: memoryview(os.pread(fd, step, index * step)))
 
-    def _verified(self, index: int) -> memoryview:
+        def read(index: int) -> memoryview:
+            view = memoryview(bytearray(step))
+            return view[: read_at(fd, view, index * step)]
+
+        return cls(manifest, read)
+
+    def verified(self, index: int) -> memoryview:
+        """Return a chunk that has the hash in the manifest."""
         chunk = self.read(index)
         if hash_bytes(chunk) != self.manifest.chunk_hash(index):
             raise StoreError("its replica is not what was published")
@@ -45,7 +51,7 @@ class Chunks:
         if old.target or old.chunk_size != step or old.size >= self.manifest.size:
             return False
         whole, rest = divmod(old.size, step)
-        last = hash_bytes(self._verified(whole)[:rest]) if rest else b""
+        last = hash_bytes(self.verified(whole)[:rest]) if rest else b""
         hashes = self.manifest.hashes[: whole * HASH_BYTES] + last
         return Manifest(old.size, step, hashes).root.hex() == old.root
 
@@ -56,7 +62,7 @@ class Chunks:
         return (
             size <= self.manifest.size
             # The end comes first, because a file that has diverged from a copy differs there.
-            and (not rest or os.pread(fd, rest, whole * step) == self._verified(whole)[:rest])
+            and (not rest or os.pread(fd, rest, whole * step) == self.verified(whole)[:rest])
             and all(
                 hash_bytes(os.pread(fd, step, at * step)) == self.manifest.chunk_hash(at)
                 for at in range(whole)
@@ -67,7 +73,7 @@ class Chunks:
         """Yield the verified bytes that follow the first `size`."""
         step = self.manifest.chunk_size
         for index in range(size // step, self.manifest.chunk_count):
-            yield self._verified(index)[max(0, size - index * step) :]
+            yield self.verified(index)[max(0, size - index * step) :]
 
     def lines_after(self, size: int) -> Iterator[memoryview]:
         """Like `after`, but end each piece with a line, so that no other writer's line lands inside one."""

@@ -113,7 +113,7 @@ def has_content(path: Path, content: Content) -> bool:
     try:
         if content.is_folder and stat.S_ISDIR(found.st_mode):
             if content.files is not None:
-                listing = Listing(content.files, content.chunk_size)
+                listing = Listing(content.files, content.chunk_size, may_be_empty=True)
                 return folders.survey(path, listing) is not None and _has_files(path, listing, content)
             ways = (_without_bytecode, folders.list_folder, folders.list_source)
             return any(_has_files(path, way(path, content.chunk_size)[0], content) for way in ways)
@@ -154,7 +154,8 @@ def _hashes_to(file: AnyFile, content: Content, copy: int | None = None, start: 
 
     hashes = hash_file(read, content.size, content.chunk_size)
     root = Manifest(content.size, content.chunk_size, hashes).root.hex()
-    return bool(content.root) and root.startswith(content.root)
+    expected = content.part or content.root
+    return bool(expected) and root.startswith(expected)
 
 
 @contextmanager

@@ -14,7 +14,7 @@ deliveries of a batch take each step together, and share its syncs and its commi
 
 import os
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -36,13 +36,14 @@ from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.old_copies import OLD_COPY_SECONDS, is_old_copy, remove_earlier_backup
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ownership import Ownership, PathContent, occupied
+from ringgossip.storage.delivery.parts import root_of_part
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.delivery.swapping import is_open_for_writing
 from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
 from ringgossip.storage.files.disk import Signature, Steps, set_mtime
-from ringgossip.storage.files.folders import list_folder, scan
+from ringgossip.storage.files.folders import FolderFiles, list_folder, scan
 from ringgossip.storage.files.openers import has_opener, has_writer
 from ringgossip.storage.files.sqlite_files import are_unused, journals_of
 
@@ -130,10 +131,28 @@ class Delivery:
         except FileNotFoundError:
             raise SourceChanged(self._record, source.path) from None
         listed = self._content._replace(files=self._listing.entries)
-        if self._before.contents == (self._content,):  # without its list of files
+        if self._order.excluded.exclude:
+            whole, self._listing = self._listing, self._listing.without(self._order.excluded.has)
+            if self._listing != whole:
+                listed = self._part_of(whole, self._listing)
+        if self._before.contents == (listed._replace(files=None),):  # without its list of files
             self._before = self._before._replace(contents=(listed,))
             self._ledger.put(self._path, self._before)
         self._content = listed
+
+    def _part_of(self, whole: Listing, part: Listing) -> Content:
+        """Return the content of a folder of which `exclude` leaves only this part."""
+        content = self._content._replace(size=part.size, files=part.entries)
+        for known in self._before.contents:
+            if known.part and known._replace(part="") == content:
+                return known
+        source = self._order.source
+        with closing(FolderFiles(source.path, whole)) as files:
+            # The store has no chunks of a version that another node has put on our shared disk.
+            chunks = source.chunks or Chunks.of_file(files, self._record)
+            if chunks is None:
+                raise SourceChanged(self._record, source.path)
+            return content._replace(part=root_of_part(part, whole, chunks))
 
     def _adopt_unlabelled(self) -> None:
         modified_ns = self._record.attrs.modified_ns
@@ -249,7 +268,7 @@ class Delivery:
         if self._is_copy_of_earlier_model(users):
             return PathContent(users, is_superseded=True)
         if order.published is not None and order.supersedes:
-            published = Content.of(order.published)
+            published = Content.of(order.published)._replace(files=order.published_files)
             has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
             if has_published and not self._has_other_share():
                 is_saved_again = self._ownership.was_replaced(self._path, order.published)
@@ -294,7 +313,9 @@ class Delivery:
             arriving = {entry.path for entry, _ in scan(self._order.source.path.resolve())}
         else:
             arriving = {entry.path for entry in self._listing.entries}
-        return any(numbers(entry.path) for entry, _ in scan(folder) if entry.path not in arriving)
+        ours = self._order.published_files or (entry for entry, _ in scan(folder))
+        lacking = (entry.path for entry in ours if entry.path not in arriving)
+        return any(numbers(path) for path in lacking if not self._order.excluded.has(path))
 
     def _is_left_by_reader(self, users: Signature) -> bool:
         """Return whether this is the empty file that SQLite creates when it opens a missing database."""
@@ -396,7 +417,7 @@ class Delivery:
         """Stage a verified copy or a link; return the files to sync."""
         source = self._order.source
         modified_ns = self._record.attrs.modified_ns
-        if source.chunks is not None and not source.path.is_file():
+        if source.chunks is not None and not self._record.is_folder and not source.path.is_file():
             with staged.open("xb", buffering=0) as file:
                 append(file.fileno(), source.chunks, 0)
                 set_mtime(file.fileno(), modified_ns)

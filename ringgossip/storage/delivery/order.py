@@ -9,6 +9,8 @@ from typing import Final
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
+from ringgossip.protocol.catalog.delivered import Files
 from ringgossip.storage.delivery.appending import Chunks
 
 RACED: Final = "another program changed it during the delivery"
@@ -38,7 +40,7 @@ class LocalCopy:
     path: Path
     listing: Listing | None = None  # of a folder; None: list it now
     header: bytes = b""  # of a database, as published
-    chunks: Chunks | None = None  # of the kind `files`; read instead of `path` if that is not a file
+    chunks: Chunks | None = None  # Read instead of `path` if that is not a file, or for a part of a folder.
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,9 @@ class Order:
     path: str
     source: LocalCopy
     bundle: LocalCopy | None = None  # its sidecars
+    excluded: InnerExclusions = NOTHING_EXCLUDED  # of a folder
+    # Set if our own folder of this name was published without excluded files: the files that were sent.
+    published_files: Files | None = None
     link: bool = False
     run: bool = False  # Set `run_due` in the entry if anything changes.
     replace: bool = False  # Rename a user's file to a backup, instead of raising `Blocked`.

@@ -30,11 +30,13 @@ from pathlib import Path
 from threading import Event, RLock
 from typing import Final
 
+from ringgossip._base.bit_set import full_set
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.progress import advanced, advancing
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import (
+    GAP_PREFIX,
     MAX_FILES,
     TRAILER_BYTES,
     Entry,
@@ -45,7 +47,7 @@ from ringgossip.content.folders import (
 )
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
-from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
+from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions, Skipping
 from ringgossip.storage.files.disk import (
     PASSING,
     Handle,
@@ -306,10 +308,12 @@ class ArrivingFolder:
         listing: bytes,
         keep: Callable[[bytes], Pending[None]],
         older: OlderFolder | None = None,
+        skipping: Skipping | None = None,
     ) -> None:
         """Create or resume the folder at `top`. Raises `OSError`.
 
-        Files that are unchanged from `older` are reflinked or hard-linked, and use no extra space.
+        Files that are unchanged from `older` are reflinked or hard-linked, and use no extra space. No
+        space is set aside for those that the reader is `skipping`.
 
         `keep` stores the listing in the index and resets the set of synced chunks, because some of them are
         about to move; its result is ready once both are on disk. `listing` is what an earlier process passed
@@ -321,6 +325,7 @@ class ArrivingFolder:
         # chunks).
         self.linked: list[tuple[int, int, int]] = []
         self._top, self._manifest, self._older = top, manifest, older
+        self._skipping = skipping
         self._size, self._chunk_size = size, chunk_size = manifest.size, manifest.chunk_size
         self._early = top.with_suffix(".early")
         # The signature of each hard-linked file when we linked it, to detect later writes by other programs.
@@ -337,6 +342,9 @@ class ArrivingFolder:
             raise OSError(errno.ENOTDIR, "it exists and is not a folder", str(top))
         if listing:
             self._files = files = FolderFiles(top, read_listing(listing, size, chunk_size), _WRITE)
+            # An earlier attempt may have failed after `hide_incomplete`.
+            if (thin := as_stored(top, files.listing)).gaps is not None:
+                _rename_entries(top, thin, files.listing)
             files.linked.update(file for file, _, _ in files.listing.whole_chunks() if files.has_links(file))
             self._shared = {file: self._signature(files.listing, file) for file in files.linked}
             self.known.set()
@@ -370,6 +378,40 @@ class ArrivingFolder:
                         return write_at(fd, view, offset)
         assert self._files is not None
         return self._files.write_at(view, offset)
+
+    def _is_skipped(self, entry: Entry) -> bool:
+        return self._skipping is not None and self._skipping.has(entry.path)
+
+    def needed_chunks(self) -> int:
+        """Return the bit set of the chunks that are known to be needed. Raises `OSError`.
+
+        Until the listing is here, those are its own chunks. Call this once the last chunk has arrived.
+        """
+        everything = full_set(self._manifest.chunk_count)
+        if self._skipping is None or self.refusal:
+            return everything
+        if self._files is None:
+            start = max(0, self._size - TRAILER_BYTES)
+            with contextlib.suppress(ArtifactRefused):  # The trailer may begin in the chunk before.
+                start = listing_start(self._read(start), self._size)
+            return everything ^ full_set(start // self._chunk_size)
+        listing = self._files.listing
+        if not listing.may_have_gaps:
+            return everything
+        return listing.chunks_of(lambda number: not self._is_skipped(listing.published[number]))
+
+    def hide_incomplete(self, missing: int) -> None:
+        """Make this a thin copy, which lacks the files that have `missing` chunks. Raises `OSError`."""
+        assert self._files is not None
+        whole = self._files.listing
+        lacking = whole.files_in(missing)
+        for number in lacking - self._files.linked:  # A small file is only created by its first write.
+            with open_fd(self._top / whole.entries[number].path, _WRITE, 0o666) as fd:
+                os.ftruncate(fd, whole.entries[number].size)
+        thin = whole.lacking(lacking)
+        with self._lock:
+            _rename_entries(self._top, whole, thin)
+            self._files.listing = thin
 
     def apply_listing(self, is_written: Callable[[int, int], bool]) -> None:
         """Create the files once the listing has arrived. Raises `OSError`, and what `keep` raises.
@@ -421,7 +463,7 @@ class ArrivingFolder:
             elif entry.is_file and (not entry.size or entry.size >= listing.chunk_size):
                 # Smaller files are created on their first write.
                 with open_fd(path, _WRITE, 0o777 if entry.executable else 0o666) as fd:
-                    set_room_aside(fd, entry.size)
+                    (os.ftruncate if self._is_skipped(entry) else set_room_aside)(fd, entry.size)
         self._copy_staged(self._early_file, files)
         self._kept = self._keep(listing.packed)
         self._files = files
@@ -525,6 +567,29 @@ class ArrivingFolder:
                 self._early_file.close()
             if self._files is not None:
                 self._files.close()
+
+
+def as_stored(top: Path, listing: Listing) -> Listing:
+    """Return the listing of our copy at `top`, which differs from the published one if the copy is thin."""
+    lacking = set()
+    with contextlib.suppress(OSError), os.scandir(top) as entries:
+        numbers = (found.name[len(GAP_PREFIX) :] for found in entries if found.name.startswith(GAP_PREFIX))
+        lacking = {int(number) for number in numbers if number.isdecimal()}
+    if not lacking or not listing.may_have_gaps:
+        return listing
+    return listing.lacking({number for number in lacking if number < len(listing.entries)})
+
+
+def _rename_entries(top: Path, old: Listing, new: Listing) -> None:
+    """Give the files of a folder the paths that another listing of the same stream has for them."""
+    for folder in _folders(top, new):
+        folder.mkdir(mode=0o777, exist_ok=True)
+    for before, after in zip(old.entries, new.entries, strict=True):
+        if before != after:
+            (top / before.path).rename(top / after.path)
+    for folder in sorted(set(_folders(top, old)) - set(_folders(top, new)), reverse=True):
+        with contextlib.suppress(FileNotFoundError):
+            folder.rmdir()
 
 
 def staging_path(part: Path) -> Path:

@@ -16,7 +16,7 @@ from ringgossip._base.bit_set import BitSet
 from ringgossip._base.clock import monotonic
 from ringgossip._base.compat import StrEnum
 from ringgossip.content.chunks import chunk_count
-from ringgossip.content.folders import Listing
+from ringgossip.content.folders import Gaps, Listing
 from ringgossip.content.record import Record
 from ringgossip.storage.files.dense import DENSE_SUFFIX, DenseFile
 from ringgossip.storage.files.disk import SIGNATURE_BYTES, AnyFile, ChunkChanged, Handle, Signature
@@ -91,6 +91,19 @@ class StoredFile:
     @property
     def size(self) -> int:
         return self.signature.size
+
+    @property
+    def gaps(self) -> Gaps | None:
+        """What it lacks, if it is a thin copy of a folder."""
+        return None if self.listing is None else self.listing.gaps
+
+    def lacks(self, index: int) -> bool:
+        """Return whether a thin copy has skipped this chunk."""
+        return self.gaps is not None and bool(self.gaps.chunks >> index & 1)
+
+    def stores(self, index: int) -> bool:
+        """Return whether a chunk is in this very file, and neither in its base nor skipped."""
+        return (self.own is None or index in self.own) and not self.lacks(index)
 
     @property
     def is_dense(self) -> bool:

@@ -20,7 +20,7 @@ from ringgossip._base.paths import exists, is_dir
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage.files.disk import store_error
-from ringgossip.storage.files.folders import FolderFiles, remove_all
+from ringgossip.storage.files.folders import FolderFiles, as_stored, remove_all
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Index
@@ -120,7 +120,7 @@ class OldFolders:
     def rescue(self, top: Path, listing: Listing, known_as: Path | None = None) -> None:
         """Move everything below `top` that `listing` does not name to rescued/. Raises `OSError`."""
         known_as = known_as or top
-        foreign = list(_foreign(top, listing)) if is_dir(top) and not top.is_symlink() else []
+        foreign = list(_foreign(top, as_stored(top, listing))) if is_dir(top) and not top.is_symlink() else []
         if not foreign:
             return
         first = self._layout.rescued / self._layout.shown(known_as).removeprefix("replicas/")

@@ -97,6 +97,8 @@ class Reader:
 
     def read_stored(self, stored: StoredFile, index: int, view: memoryview) -> None:
         """Like `read`, from one stored file."""
+        if stored.lacks(index):
+            raise ChunkMissing("its file is skipped here")
         if stored.kind is StoredFileKind.UNDO and stored.own is not None and index not in stored.own:
             return self._read_successor(stored, index, view)
         verified = stored.verified  # `inspect` replaces the set when the file changes.
@@ -276,7 +278,7 @@ class Reader:
         for index in verified.missing():
             if stored.forgotten or stored.verified is not verified or length >= max(1, budget):
                 return length
-            if stored.own is None or index in stored.own:
+            if stored.stores(index):
                 view = buffer[: chunk_length(index, stored.size, stored.chunk_size)]
                 self.read_stored(stored, index, view)
                 length += len(view)

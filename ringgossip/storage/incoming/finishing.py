@@ -163,12 +163,17 @@ class Finishing:
         if arrival.keep_predecessor and not is_late:
             self._keep_visible(record)
         self._holdings.reader.keep_header(record, partial.path)
+        thin = self._thin_copy(record)
+        in_thin_copy = [] if thin is None else list(thin.records)
         with _renaming(record):
             stored, previous = yield from self._names.make_visible(record, partial, folders, is_late)
         stored.patched = partial.patched
         if is_late:
             stored.predecessors.add(record)
         yield from self._commit(record, stored, previous)
+        for twin in in_thin_copy:  # A later version with the same content has shared the replaced folder.
+            if self._holdings.table.version(twin) is None:
+                yield from self._commit(twin, stored, None)
         for other in [] if previous is None else list(previous.records):
             if other.sequence == record.sequence:
                 # The origin signed two contents for one sequence; all peers pick the same one.
@@ -262,12 +267,18 @@ class Finishing:
 
     def _same_content(self, record: Record) -> StoredFile | None:
         """Return the file of another version with the same content, in which case only the record is new."""
+        if self._thin_copy(record) is not None:
+            return None  # This download has the files that it lacks.
         for stored in self._holdings.table.versions(record.key):
             if stored.root == record.root and stored.own is None and stored.kind is not StoredFileKind.PREFIX:
                 with contextlib.suppress(ChunkChanged):
                     self._holdings.reader.verify(stored)
                     return stored
         return None
+
+    def _thin_copy(self, record: Record) -> StoredFile | None:
+        stored = self._holdings.table.version(record)
+        return None if stored is None or stored.gaps is None else stored
 
     def _add_predecessor(self, record: Record, stored: StoredFile) -> Path:
         """Hold a kept predecessor in the file of another version that has the same content."""

@@ -300,9 +300,11 @@ class ReplicaNames:
         path = self._layout.replica_path(*record.key, kept=record.sequence)
         for other in self._holdings.table.versions(record.key):
             if other.path == path:
-                # The origin signed two contents for one sequence; all peers pick the same one.
+                # It is thin, or the origin signed two contents for one sequence.
                 for held in list(other.records):
                     self._holdings.copies.drop(held, force=True)
+        # A thin copy of this version may be in the folder of an earlier one with the same content.
+        self._holdings.copies.drop(record, force=True)
         with self._layout.replica_folder(*record.key, create=True) as (folder, _):
             self._holdings.old_folders.delete(path)  # An earlier copy of this version may await deletion.
             listing = partial.folder.files.listing

@@ -20,13 +20,14 @@ from pathlib import Path
 from threading import Condition, Lock, Thread
 from typing import Final, NamedTuple
 
-from ringgossip._base.bit_set import BitSet, bits_of, set_of
+from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of, without
 from ringgossip._base.clock import monotonic, wait
 from ringgossip._base.disks import threshold
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
+from ringgossip.filters import Skipping
 from ringgossip.storage.files.dense import DenseFile, has_redo_header
 from ringgossip.storage.files.disk import (
     AnyFile,
@@ -93,6 +94,7 @@ class Partial:
         older: OlderFolder | None = None,
         donor: ChunkDonor | None = None,
         stores_densely: bool = False,
+        skipping: Skipping | None = None,
     ) -> None:
         """Create or resume the file, or start from `basis`; `known` is the index's entry for it.
 
@@ -131,7 +133,7 @@ class Partial:
         self._writing = Lock()
         if record.is_folder:
             assert index is not None
-            self._open_folder(known, index, older)
+            self._open_folder(known, index, older, skipping)
         else:
             self._open_file(known, basis, stores_densely)
         hashed = basis.have.as_int() if basis is not None else 0 if known is None else known.hashed
@@ -201,7 +203,9 @@ class Partial:
             set_room_aside(fd, self.record.size)
         self.written = BitSet(self.manifest.chunk_count)
 
-    def _open_folder(self, known: IdleFile | None, index: Index, older: OlderFolder | None) -> None:
+    def _open_folder(
+        self, known: IdleFile | None, index: Index, older: OlderFolder | None, skipping: Skipping | None
+    ) -> None:
         root, path = self.record.root, self.path
         remembered = None if known is None else index.ask(lambda database: tables.folder(database, root))
 
@@ -220,7 +224,7 @@ class Partial:
             if not there:
                 remove_all(path)
             listing = remembered[0] if remembered is not None and there else b""
-            self.folder = ArrivingFolder(path, self.manifest, listing, keep, older)
+            self.folder = ArrivingFolder(path, self.manifest, listing, keep, older, skipping)
             self._handle = Handle(self.folder)
             self.inode = Signature.of(path.lstat()).inode
         except OSError as problem:
@@ -263,6 +267,16 @@ class Partial:
     def hashed(self) -> int:
         """The written chunks that this process hashed, as a bit set."""
         return self.have & ~self._unhashed
+
+    def still_needed(self) -> int:
+        """Return the bit set of the chunks that have to arrive next: see `ArrivingFolder.needed_chunks`."""
+        if self.folder is None:
+            return without(full_set(self.written.length), self.have)
+        try:
+            self._check_listing()
+            return without(self.folder.needed_chunks(), self.have)
+        except OSError as problem:
+            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
     def handle(self) -> Handle[AnyFile]:
         """Return the open file, for callers that write many chunks at once."""
@@ -409,6 +423,8 @@ class Partial:
                 self._expose_next_write()
                 self.signature = Signature.of(self.path.lstat())
             elif self.folder.files is not None:
+                if not self.written.full:
+                    self.folder.hide_incomplete(without(full_set(self.written.length), self.have))
                 if self.folder.seal(modified_ns):
                     self._unhashed = self.have
                 self.signature = folder_signature(self.path, self.folder.files.listing)

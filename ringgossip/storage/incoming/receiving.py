@@ -17,6 +17,7 @@ from ringgossip.content.descent import descent
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
+from ringgossip.filters import Skipping
 from ringgossip.kinds import KINDS
 from ringgossip.storage.files.dense import is_dense_redo
 from ringgossip.storage.files.disk import AnyFile, ChunkMissing, NoRoom, read_at, remove, store_error
@@ -173,6 +174,7 @@ class Receiving:
         base: bytes,
         obstacle: str = "",
         users_files: Iterable[str] = (),
+        skipping: Skipping | None = None,
     ) -> tuple[int, int]:
         """Create or resume the partial file; return the chunks it has, and those that `copy` will try.
 
@@ -211,6 +213,7 @@ class Receiving:
                 older=older,
                 donor=donor,
                 stores_densely=self._holdings.stores_densely,
+                skipping=skipping,
             )
             partial.base = base
             row = partial.row()
@@ -370,6 +373,13 @@ class Receiving:
             raise ChunkMissing("not here")
         partial.read(index, view)
 
+    def still_needed(self, root: bytes) -> int:
+        """As `Partial.still_needed`; raises `ChunkMissing` if the download has ended."""
+        partial = self._open.get(root)
+        if partial is None:
+            raise ChunkMissing("it is no longer received")
+        return partial.still_needed()
+
     def length(self, root: bytes, index: int) -> int | None:
         partial = self._open.get(root)
         if partial is None:
@@ -382,9 +392,9 @@ class Receiving:
     # --- ending -----------------------------------------------------------------------------------
 
     def complete(self, record: Record) -> Partial:
-        """Return the download of this version. Raises `StoreError` unless it has all chunks."""
+        """Return the download of this version. Raises `StoreError` unless it has all that it needs."""
         partial = self._open.get(record.root)
-        if partial is None or not partial.written.full:
+        if partial is None or partial.still_needed():
             raise StoreError(f"{record.key.text} is not complete")
         return partial
 

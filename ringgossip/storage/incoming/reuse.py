@@ -146,6 +146,9 @@ class Reuse:
             if other is None:
                 continue
             same, missing = _split(missing, manifest, other)
+            if stored.gaps is not None:
+                missing = sorted([*missing, *filter(stored.lacks, same)])
+                same = list(filter(stored.stores, same))
             handle: Handle[AnyFile] | None
             try:
                 if stored.kind is StoredFileKind.USER:
@@ -245,7 +248,8 @@ class Reuse:
 
     def _is_readable(self, root: bytes, index: int, chunk_size: int) -> bool:
         files = self._holdings.table.stored_files(root)
-        return any(file.chunk_size == chunk_size and index * chunk_size < file.size for file in files)
+        fitting = (file for file in files if file.chunk_size == chunk_size and not file.lacks(index))
+        return any(index * chunk_size < file.size for file in fitting)
 
     def _extend(self, index: int, root: bytes, at: int) -> None:
         last = self.spans[-1] if self.spans else None

@@ -23,7 +23,13 @@ from ringgossip.protocol.core import Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage.files.dense import DENSE_SUFFIX, is_dense_redo
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove
-from ringgossip.storage.files.folders import file_signatures, folder_signature, remove_all, staging_path
+from ringgossip.storage.files.folders import (
+    as_stored,
+    file_signatures,
+    folder_signature,
+    remove_all,
+    staging_path,
+)
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
@@ -79,6 +85,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
         flags=ask(tables.flags),
         spent=ask(tables.spent),
         history=history,
+        gaps={record: stored.gaps for record, stored in versions.items() if stored.gaps is not None},
     )
 
 
@@ -116,7 +123,7 @@ def _renamed_to(holdings: Holdings, row: tables.PartialRow) -> Iterator[tables.H
         visible = holdings.layout.replica_path(*record.key)
         paths = {StoredFileKind.REPLICA: visible, StoredFileKind.KEPT: numbered}
     for kind, path in paths.items():
-        found = _signature_at(path, holdings.copies.listing(record))
+        found = _signature_at(path, _listing_at(holdings, record, path))
         if found is None or found.inode != row.inode or found.size != record.size:
             continue
         # A late database may be an earlier epoch. If it is not, comparing its games removes it.
@@ -242,7 +249,7 @@ def _quarantine(
     signature = row.signature._replace(size=record.size)
     by_path[path] = stored = StoredFile(kind, path, signature, record.root, record.chunk_size)
     stored.predecessors = {record} if row.is_predecessor else set()
-    stored.listing = holdings.copies.listing(record)
+    stored.listing = _listing_at(holdings, record, path)
     outcome = holdings.damage.quarantine(stored, [record])
     if row.signature.size != DAMAGED_SIZE:
         on_problem(f"{path} was changed by another program; {outcome}")
@@ -280,11 +287,12 @@ def _stored_file(holdings: Holdings, row: tables.HoldingRow) -> StoredFile | Non
     """Find a copy's file with the expected size, also at the name that an interrupted rename left."""
     record = row.record
     kind = StoredFileKind(row.stored_as)
-    listing = holdings.copies.listing(record)
-    if record.is_folder and listing is None:
+    published = holdings.copies.listing(record)
+    if record.is_folder and published is None:
         return None
     stored: StoredFile | None = None
-    for as_kind, path in _possible_paths(holdings, row, is_file=listing is None):
+    for as_kind, path in _possible_paths(holdings, row, is_file=published is None):
+        listing = as_stored(path, published) if published is not None and kind.is_received else published
         found = _signature_at(path, listing, follow=kind is StoredFileKind.USER)
         if found is not None and kind is StoredFileKind.CHANGES and path.suffix == DENSE_SUFFIX:
             found = found._replace(size=record.size)
@@ -320,6 +328,11 @@ def _attach_base(holdings: Holdings, stored: StoredFile, row: tables.ChangesRow 
     holdings.table.restore_base(base)
     stored.base, stored.own = row.base, BitSet(chunk_count(stored.size, stored.chunk_size), row.own)
     return stored
+
+
+def _listing_at(holdings: Holdings, record: Record, path: Path) -> Listing | None:
+    published = holdings.copies.listing(record)
+    return None if published is None else as_stored(path, published)
 
 
 def _signature_at(path: Path, listing: Listing | None = None, follow: bool = False) -> Signature | None:
@@ -479,7 +492,7 @@ class Scrubber:
                 return  # dropped or moved meanwhile
             index = self._chunk
             self._chunk += 1
-            if stored.own is not None and index not in stored.own:
+            if not stored.stores(index):
                 continue
             view = buffer[: chunk_length(index, stored.size, stored.chunk_size)]
             self._holdings.reader.read_file(stored, index, view)

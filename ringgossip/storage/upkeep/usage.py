@@ -52,6 +52,8 @@ def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record
 def _stored_bytes(stored: StoredFile) -> int:
     if stored.kind in (StoredFileKind.USER, StoredFileKind.PREFIX):
         return 0
+    if stored.gaps is not None:
+        return stored.size - stored.gaps.chunks.bit_count() * stored.chunk_size
     return stored.size if stored.own is None else min(stored.size, stored.own.count * stored.chunk_size)
 
 

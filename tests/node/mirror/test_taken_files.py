@@ -1,13 +1,16 @@
 """A reader downloads only what its `deliver:` rules take, on real peers."""
 
+import shutil
 from pathlib import Path
 from random import Random
 
 import pytest
+import trio
 
+from tests.helpers.virtual.bucket_restores import add_bucket
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
-from tests.helpers.virtual.scenarios import MIRROR, MODELS, on, tree
+from tests.helpers.virtual.scenarios import MIRROR, MODELS, on, problems, tree
 
 pytestmark = pytest.mark.slow
 
@@ -84,3 +87,194 @@ async def test_single_file_that_all_readers_skip_gets_its_backup_copy(start, a, 
     await save(a, "step-5")
     assert tree(b) == paths("step-5")
     assert holders(a)["step-5/optimizer.pt"] == ("a", "b")
+
+
+# --- files inside a folder ------------------------------------------------------------------------
+
+WORKER = reader(exclude=["checkpoint-*/optimizer.pt"])
+THIN_BYTES = 4 * MIB  # The weights, and the chunk that they share with the end of the optimizer state.
+
+
+async def restart(start, machine: Machine, **settings: object) -> None:
+    await machine.stop()
+    machine.settings |= settings
+    await start(machine)
+    await until_quiet(30)
+
+
+def has_same_files(folder: Path | str, original: Path) -> bool:
+    copies = {path.name: path.read_bytes() for path in Path(folder).iterdir()}
+    return copies == {path.name: path.read_bytes() for path in original.iterdir()}
+
+
+@pytest.mark.essential
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_worker_neither_downloads_nor_shows_the_optimizer(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    assert tree(b) == paths("checkpoint-1")
+    assert tree(c) == paths("checkpoint-1", SIZES)
+    assert received(b) < THIN_BYTES
+    assert not list(b.data.rglob("optimizer.pt"))
+    assert holders(a) == holders(b) == {"checkpoint-1/": ("a", "c")}
+    found = await b.peer.wait_for("models", "checkpoint-1", delivered=True)
+    assert sorted(path.name for path in Path(found.path).iterdir()) == WEIGHTS
+    assert len(await b.peer.wait_for_all("models")) == 1
+    assert received(b) < THIN_BYTES
+    assert not problems(b)
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_thin_copy_survives_a_restart_without_a_download(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    shutil.rmtree(b.work / "models/checkpoint-1")
+    await restart(start, b)
+    assert tree(b) == paths("checkpoint-1")
+    assert received(b) == 0
+    assert holders(a) == {"checkpoint-1/": ("a", "c")}
+    assert not problems(b)
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_thin_copy_rotates_and_leaves_nothing_behind(start, a, b, c) -> None:
+    for step in (1, 2, 3):
+        await save(a, f"checkpoint-{step}")
+        shutil.rmtree(a.work / f"models/checkpoint-{step - 1}", ignore_errors=True)
+    await trio.sleep(900)
+    assert tree(b) == paths("checkpoint-3")
+    assert not list(b.data.glob("replicas/models/a/checkpoint-1*"))
+    assert not list(b.data.glob("rescued/*"))
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_next_checkpoint_reuses_the_chunks_of_a_thin_copy(start, a, b, c) -> None:
+    first = await save(a, "checkpoint-1", SIZES | {"model.bin": 16 * MIB})
+    before = received(b)
+    second = shutil.copytree(first, first.with_name("checkpoint-2"), copy_function=shutil.copyfile)
+    with (second / "model.bin").open("r+b") as file:
+        for chunk in range(16):
+            file.seek(chunk * MIB + 100)
+            file.write(b"changed")
+    await until_quiet(30)
+    assert (b.work / "models/checkpoint-2/model.bin").read_bytes() == (second / "model.bin").read_bytes()
+    assert received(b) - before < 2 * MIB
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_wait_without_delivered_completes_a_thin_copy(start, a, b, c) -> None:
+    original = await save(a, "checkpoint-1")
+    found = await b.peer.wait_for("models", "checkpoint-1")
+    assert has_same_files(found.path, original)
+    assert received(b) < sum(SIZES.values()) + MIB
+    await restart(start, b)
+    assert received(b) == 0
+    assert tree(b) == paths("checkpoint-1")
+    assert holders(a) == {"checkpoint-1/": ("a", "b", "c")}
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_wait_for_a_version_completes_a_thin_copy(start, a, b, c) -> None:
+    original = await save(a, "checkpoint-1")
+    await a.peer.pin("models/a/checkpoint-1/")  # The next version has the same content.
+    await until_quiet(20)
+    assert has_same_files((await b.peer.wait_for("models", "checkpoint-1", version=2)).path, original)
+    assert tree(b) == paths("checkpoint-1")
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_pin_completes_a_thin_copy(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await b.peer.pin("models/a/checkpoint-1/")
+    await until_quiet(30)
+    assert holders(a) == {"checkpoint-1/": ("a", "b", "c")}
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_removed_pattern_completes_the_delivery(start, a, b, c) -> None:
+    original = await save(a, "checkpoint-1")
+    await restart(start, b, **reader())
+    assert has_same_files(b.work / "models/checkpoint-1", original)
+    assert received(b) <= 8 * MIB
+
+
+@on(a=TRAINER, b=reader(), c=reader())
+async def test_added_pattern_takes_the_file_out_of_the_delivery(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await restart(start, b, **WORKER)
+    assert tree(b) == paths("checkpoint-1")
+
+
+@on(a=TRAINER, b=WORKER)
+async def test_file_that_all_readers_skip_gets_its_backup_copy(start, a, b) -> None:
+    await save(a, "checkpoint-1")
+    await until_quiet(30)
+    assert tree(b) == paths("checkpoint-1")
+    assert holders(a) == {"checkpoint-1/": ("a", "b")}
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_drain_of_the_only_holder_completes_a_thin_copy(start, a, b, c) -> None:
+    original = await save(a, "checkpoint-1")
+    await a.stop()
+    assert (await c.peer.drain()).complete
+    await c.stop()
+    assert has_same_files((await b.peer.wait_for("models", "checkpoint-1")).path, original)
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_thin_copy_does_not_hold_up_a_drain(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await a.stop()
+    await c.stop()
+    assert (await b.peer.drain()).complete
+
+
+@on(a=TRAINER, b=reader(exclude=["global_step*", "*.log"], link=True), c=reader())
+async def test_link_rule_gets_a_copy_without_the_excluded_subfolder(start, a, b, c) -> None:
+    small_files = {f"vocabulary/{number}.txt": 300_000 for number in range(8)}
+    sizes = {"global_step1/states.pt": 4 * MIB, "model.bin": MIB, "train.log": 3 * MIB} | small_files
+    await save(a, "checkpoint-1", sizes)
+    assert tree(b) == paths("checkpoint-1", ["model.bin", *small_files])
+    assert received(b) < 5 * MIB
+    assert not problems(b)
+
+
+@on(a=TRAINER, b=reader(exclude=["/*/*"]), c=reader())
+async def test_folder_whose_files_are_all_excluded_arrives_empty(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await restart(start, b)
+    assert list((b.work / "models/checkpoint-1").iterdir()) == []
+    assert not problems(b)
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_part_is_recognised_after_the_data_folder_is_lost(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await b.stop()
+    shutil.rmtree(b.data)
+    await start(b)
+    await save(a, "checkpoint-1", SIZES | {"model.bin": 1000})
+    assert (b.work / "models/checkpoint-1/model.bin").stat().st_size == 1001
+    assert not problems(b)
+
+
+@on(a=TRAINER, b=WORKER | {"copies": 0})
+async def test_thin_copy_comes_from_the_bucket(start, a, b) -> None:
+    await add_bucket(start, a)
+    await add_bucket(start, b)
+    await b.stop()
+    await save(a, "checkpoint-1")
+    await trio.sleep(120)
+    await a.stop()
+    await start(b)
+    await b.peer.wait_for("models", "checkpoint-1", delivered=True, timeout=300)
+    assert tree(b) == paths("checkpoint-1")
+    assert not list(b.data.rglob("optimizer.pt"))
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_only_writer_of_the_bucket_completes_its_thin_copy(start, a, b, c) -> None:
+    await add_bucket(start, b)
+    await save(a, "checkpoint-1")
+    await trio.sleep(200)
+    assert holders(b) == {"checkpoint-1/": ("(bucket)", "a", "b", "c")}
+    assert not problems(b)

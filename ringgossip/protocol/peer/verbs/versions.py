@@ -19,6 +19,7 @@ from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs.wait import (
     is_intact,
+    lacks_files,
     request_download,
     slot_of,
     wait_for_catalog,
@@ -245,13 +246,15 @@ def wait_for_version(m: Machines, ticket: int, request: WaitRequest) -> Task[Arr
     while True:
         record = yield from resolve(m, slot, sequence, deadline)
         if record is not None:
+            if request.is_whole:
+                m.demand.request_whole(record)
             # Fetch even if the version is already here, because that renews the lease that keeps it.
             refusal, out = fetch(m, record)
             if out:
                 yield Pause(out, m.tasks.now)
             if is_on_shared_disk(m, record):
                 return Arrived(record)
-            if record in m.versions.claimed_versions(record.key):
+            if record in m.versions.claimed_versions(record.key) and not lacks_files(m, record, request):
                 is_usable = yield from is_intact(m, ticket, record, deadline)
                 # The copy may have been removed during the check.
                 if is_usable and record in m.versions.claimed_versions(record.key):

@@ -77,10 +77,15 @@ def _wait_for_routine_records(m: Machines, slot: Slot, deadline: float) -> Task[
 
 def request_download(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
-    if m.demand.is_requested(record):
+    if m.demand.is_requested(record) and not m.demand.lacks_needed_files(record):
         return m.fetching.mark_requested_if_backup(record)
     _code, out = m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)
     return out
+
+
+def lacks_files(m: Machines, record: Record, request: WaitRequest) -> bool:
+    """Return whether our copy is thin, and lacks files that the caller waits for."""
+    return m.inventory.is_thin(record) if request.is_whole else m.demand.lacks_taken_files(record)
 
 
 def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task[bool]:
@@ -115,6 +120,10 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
         # Answer with what is here, if that suffices. A copy in our own store is first marked as
         # requested, so that it no longer counts as a mere backup copy, and then hashed.
         local = _newest_readable(m, listed, newer_than)
+        if wanted is not None and request.is_whole:
+            m.demand.request_whole(wanted)
+        if local is not None and lacks_files(m, local, request):
+            local = None
         if local is not None and local == m.versions.visible(local.key):
             mark_effects = m.fetching.mark_requested_if_backup(local)
             if mark_effects:

@@ -3,16 +3,22 @@
 A version is of use here if the node's role or `want:` selects it, a `deliver:` folder waits for it, or a user
 has pinned or requested it. Any other version would be a backup copy. Its download goes last, and only while
 the disk has room to spare.
+
+A reader that skips files of a folder first gets a thin copy, which it delivers. Only then does it download
+the rest, if it has a reason to: a request for the whole version, a pin, or its choice as a backup holder.
 """
 
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.descent import descent
+from ringgossip.content.folders import Gaps
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.filters import Skipping
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.download_order import SizeClass, lane_of, rank_of
@@ -31,6 +37,13 @@ class VersionRequest(NamedTuple):
     priority: str
 
 
+class _WholeRequest(NamedTuple):
+    """A request for a version of a folder with the files that this node skips, or for a later version."""
+
+    sequence: int
+    is_backup: bool
+
+
 def content_of(record: Record) -> Target:
     """Identify a version by kind, name and content hash, as a pointer identifies its target."""
     return Target.of(record.kind, record.name, record.root.hex())
@@ -46,6 +59,7 @@ class LocalDemand:
         flags: PersistedFlags,
         versions: Versions,
         room_for_backup: Callable[[Record], Eligibility] = lambda record: YES,
+        gaps_of: Callable[[Record], Gaps | None] = lambda record: None,
     ) -> None:
         """`room_for_backup` decides whether a backup copy fits: see `redundancy/backup_copies.py`."""
         self._name = rules.name
@@ -54,6 +68,8 @@ class LocalDemand:
         self._versions = versions
         self._room_for_backup = room_for_backup
         self._requests: dict[ArtifactKey, VersionRequest] = {}
+        self._gaps_of = gaps_of
+        self._whole_requests: dict[ArtifactKey, _WholeRequest] = {}
         self._despite_keep: dict[ArtifactKey, int] = {}  # the sequence of each under-replicated version
         # How many delivered paths wait for each content. `removal/delivery_needs.py` updates the counts.
         self.undelivered: Counter[Target] = Counter()
@@ -78,6 +94,7 @@ class LocalDemand:
     def forget(self, key: ArtifactKey) -> None:
         """Drop any request or exemption for this artifact."""
         self._requests.pop(key, None)
+        self._whole_requests.pop(key, None)
         self._despite_keep.pop(key, None)
 
     def requests(self) -> dict[ArtifactKey, VersionRequest]:
@@ -97,6 +114,56 @@ class LocalDemand:
     def is_exempt_from_keep(self, record: Record) -> bool:
         """Return whether `exempt_from_keep` was called for this version."""
         return self._despite_keep.get(record.key) == record.sequence
+
+    # --- thin copies --------------------------------------------------------------------------------
+
+    def request_whole(self, record: Record, *, is_backup: bool = False) -> None:
+        """Note that a thin copy of this version will not do, for a user or for another node's repair."""
+        if record.is_folder and not self._is_whole_requested_by_user(record):
+            put_newest(
+                self._whole_requests, record.key, _WholeRequest(record.sequence, is_backup), _MAX_REQUESTS
+            )
+
+    def is_whole_requested(self, record: Record) -> bool:
+        """Return whether a pin or a request needs all files of this version."""
+        if self._flags.is_pinned(record.key):
+            return True
+        request = self._whole_requests.get(record.key)
+        if request is None or record.sequence < request.sequence:
+            return False
+        is_met = self._versions.whole_sequence(record.key) >= request.sequence
+        return record.sequence == request.sequence or not is_met
+
+    def _is_whole_requested_by_user(self, record: Record) -> bool:
+        if self._flags.is_pinned(record.key):
+            return True
+        return self.is_whole_requested(record) and not self._whole_requests[record.key].is_backup
+
+    def lacks_taken_files(self, record: Record) -> bool:
+        """Return whether our thin copy lacks a file that a rule takes, as after a pattern was removed."""
+        gaps = self._gaps_of(record)
+        if gaps is None:
+            return False
+        skipping = self._rules.skipping(record)
+        return skipping is None or not all(map(skipping.has, gaps.paths))
+
+    def lacks_needed_files(self, record: Record) -> bool:
+        """Return whether our thin copy lacks a file that a rule, a pin or a request needs."""
+        is_thin = self._gaps_of(record) is not None
+        return is_thin and (self.is_whole_requested(record) or self.lacks_taken_files(record))
+
+    def skipping(self, record: Record) -> Skipping | None:
+        """Return the files that the next download of a version leaves out."""
+        return None if self._has_all_taken_files(record) else self._rules.skipping(record)
+
+    def _has_all_taken_files(self, record: Record) -> bool:
+        return self._gaps_of(record) is not None and not self.lacks_taken_files(record)
+
+    def is_for_others(self, record: Record) -> bool:
+        """Return whether a download is of a backup copy, or only completes a thin copy to make it one."""
+        if self._has_all_taken_files(record):
+            return not self._is_whole_requested_by_user(record)
+        return self.is_backup_copy(record)
 
     # --- own use or backup copy ---------------------------------------------------------------------
 
@@ -133,7 +200,7 @@ class LocalDemand:
 
     def has_room_for(self, record: Record) -> Eligibility:
         """Refuse a backup copy that would take the disk beyond its limits."""
-        if self.is_backup_copy(record):
+        if self.is_for_others(record):
             return self._room_for_backup(record)
         return YES
 
@@ -166,7 +233,7 @@ class LocalDemand:
 
     def _is_unhurried_backup(self, record: Record) -> bool:
         """Return whether a download is of a backup copy, and no drain waits for it."""
-        return self._requested_priority(record) == "normal" and self.is_backup_copy(record)
+        return self._requested_priority(record) == "normal" and self.is_for_others(record)
 
     def urgency(self, record: Record, holders: Iterable[PeerId], now: float) -> float:
         """Return a version's drain urgency, rounded so that the age factor rarely changes it."""

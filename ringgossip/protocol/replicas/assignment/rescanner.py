@@ -78,7 +78,7 @@ class Rescanner:
             return True  # Its download may have to stop.
         if self._placement.current_version(record) is None:
             return False  # It is lost. `redundancy/lost_versions.py` has it downloaded when a holder returns.
-        visible = self._versions.visible(record.key)
+        visible = self._versions.visible_whole(record.key)
         if not self._demand.is_backup_copy(record):
             return visible != record  # It is for our own use, so we keep it once we have it.
         if visible is not None or self._demand.is_requested(record):

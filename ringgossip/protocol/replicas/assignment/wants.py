@@ -23,7 +23,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import OVERDUE, Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
-from ringgossip.protocol.replicas.holdings.inventory import Versions
+from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.holdings.placement import Placement
 
 
@@ -36,6 +36,7 @@ class Wants:
         rules: Rules,
         membership: Membership,
         flags: PersistedFlags,
+        inventory: Inventory,
         versions: Versions,
         placement: Placement,
         absent_holders: AbsentHolders,
@@ -56,6 +57,7 @@ class Wants:
         self._rules = rules
         self._membership = membership
         self._flags = flags
+        self._inventory = inventory
         self._versions = versions
         self._placement = placement
         self._absent_holders = absent_holders
@@ -167,10 +169,21 @@ class Wants:
         """Return whether to pull now. If membership has to settle first, judge the version again then."""
         verdict = self.our_verdict(record)
         is_settling = now < self._rules.rescans.settled_at
-        if is_settling and self._depends_on_members(verdict):
+        if is_settling and self._depends_on_members(verdict) and self._rules.skipping(record) is None:
             self._rules.rescan_artifact(record, now)
             return False
         return bool(verdict)
+
+    def holds_enough(self, record: Record, now: float) -> bool:
+        """Return whether a version needs no download: our copy is whole, or thin and all that we need."""
+        if not self._inventory.is_thin(record):
+            return self._inventory.holds(record)
+        if self._demand.lacks_needed_files(record):
+            return False
+        if now < self._rules.rescans.settled_at:
+            self._rules.rescan_artifact(record, now)
+            return True
+        return not _is_chosen_as_holder(self.verdict_for(self._me, record))
 
     def _depends_on_members(self, verdict: WantedBecause | Eligibility) -> bool:
         """Return whether we were chosen by hash: as a holder, or to download for our storage group."""

@@ -166,6 +166,8 @@ class Trash:
         newest = self._catalog.get(record.key)
         if newest is None or self._versions.is_ours(record) or record in self._barred:
             return False
+        if self._context.inventory.is_thin(record):
+            return False  # No rollback could use it.
         budget = self.budget()
         if budget == 0 or record.size > budget:
             return False

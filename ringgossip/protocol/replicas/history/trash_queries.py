@@ -189,7 +189,7 @@ class TrashQueries:
             )
         else:
             held = self._context.inventory.versions()
-        for record in held:
+        for record in filter(self._context.inventory.holds_whole, held):
             if not _matches(query, record) or not self._versions.claims_on(record):
                 continue
             if self._is_overwritten(record) or self._catalog.is_unlisted(record.key):

@@ -3,6 +3,10 @@
 `Inventory` is the table of our copies by root, which uploads, downloads and the replica map share. Several
 versions, names or authors may have the same root.
 
+A reader that skips files of a folder holds a *thin copy* (`content/folders.py`). It is delivered, kept and
+removed like any replica, and its chunks are served. But it is never announced or counted: whatever speaks for
+this node to others uses `holds_whole` and `whole_sequence`.
+
 `Versions` decides what happens to version 7 of a file when version 8 arrives. 8 becomes visible, and takes
 the file's name. 7 is stored as `name@7`, and is one of two things:
 
@@ -20,9 +24,12 @@ This file finds the claims that follow from the order of the versions, and from 
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping
+from itertools import filterfalse
 
-from ringgossip._base.bit_set import BitSet
+from ringgossip._base.bit_set import BitSet, full_set
+from ringgossip.content.chunks import chunk_count
 from ringgossip.content.descent import descent, is_overtaken
+from ringgossip.content.folders import Gaps
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
@@ -47,6 +54,7 @@ class Inventory:
         """`on_change` is called with a version and whether it is now held, whenever that changes."""
         self._on_change = on_change
         self._complete: dict[bytes, list[Record]] = {}  # root -> the versions held with that content
+        self._gaps: dict[Record, Gaps] = {}  # of the thin copies
         self._series: dict[int, dict[Record, None]] = {}
         self.by_origin: dict[str, dict[Record, None]] = {}  # every version held; do not change it
         self._databases: dict[Record, None] = {}
@@ -77,6 +85,7 @@ class Inventory:
         if same_content is None or record not in same_content:
             return
         same_content.remove(record)
+        self._gaps.pop(record, None)
         self._remove_from_indexes(record)
         self._on_change(record, False)
         if not same_content:
@@ -105,8 +114,30 @@ class Inventory:
                 del self._series[record.series]
 
     def holds(self, record: Record) -> bool:
-        """Return whether this exact version is complete here."""
+        """Return whether this exact version can be read here, perhaps as a thin copy."""
         return record in self._complete.get(record.root, ())
+
+    def set_gaps(self, record: Record, gaps: Gaps | None) -> None:
+        """Note what our copy of a version lacks; None if it is whole."""
+        self._gaps.pop(record, None)
+        if gaps is not None:
+            self._gaps[record] = gaps
+
+    def gaps_of(self, record: Record) -> Gaps | None:
+        """Return what our copy of a version lacks, if it is thin."""
+        return self._gaps.get(record)
+
+    def is_thin(self, record: Record) -> bool:
+        """Return whether we hold a version without some of its files."""
+        return record in self._gaps
+
+    def holds_whole(self, record: Record) -> bool:
+        """Like `holds`, but False for a thin copy."""
+        return self.holds(record) and not self.is_thin(record)
+
+    def whole_versions(self) -> list[Record]:
+        """Like `versions`, without the thin copies."""
+        return [record for record in self.versions() if not self.is_thin(record)]
 
     def holds_content(self, record: Record) -> bool:
         """Return whether any version of the same artifact with the same content is complete here."""
@@ -117,8 +148,7 @@ class Inventory:
 
     def complete_record(self, root: bytes) -> Record | None:
         """Return some record whose complete content has this root."""
-        records = self._complete.get(root)
-        return records[0] if records else None
+        return next(filterfalse(self.is_thin, self._complete.get(root, ())), None)
 
     def with_content(self, root: bytes) -> list[Record]:
         """Return every version held that has this root."""
@@ -153,7 +183,11 @@ class Inventory:
         whole = self.complete_record(root)
         if whole is not None:
             return whole, None
-        return self.partial.get(root)
+        if root in self.partial or root not in self._complete:
+            return self.partial.get(root)
+        thin = self._complete[root][0]
+        count = chunk_count(thin.size, thin.chunk_size)
+        return thin, BitSet.of(count, full_set(count) ^ self._gaps[thin].chunks)
 
 
 class Versions:
@@ -198,6 +232,16 @@ class Versions:
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
         held = self.visible(key)
+        return 0 if held is None else held.sequence
+
+    def visible_whole(self, key: ArtifactKey) -> Record | None:
+        """Like `visible`, but None for a thin copy."""
+        held = self.visible(key)
+        return None if held is None or self._inventory.is_thin(held) else held
+
+    def whole_sequence(self, key: ArtifactKey) -> int:
+        """Like `held_sequence`, but 0 for a thin copy."""
+        held = self.visible_whole(key)
         return 0 if held is None else held.sequence
 
     def all_visible(self) -> list[Record]:
@@ -351,7 +395,7 @@ class Versions:
         kept = self.predecessors()
         for key in self._older:
             kept += [record for record in self._last_versions(key) if record not in self._leases]
-        return kept
+        return list(filterfalse(self._inventory.is_thin, kept))
 
     def claimed_versions(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's claimed or leased versions, not those that only a peer's download keeps."""
@@ -360,6 +404,10 @@ class Versions:
             for record, claims in self._position_claims(key).items()
             if claims or record in self._leases
         ]
+
+    def whole_claimed_versions(self, key: ArtifactKey) -> list[Record]:
+        """Like `claimed_versions`, without the thin copies."""
+        return list(filterfalse(self._inventory.is_thin, self.claimed_versions(key)))
 
     def _last_versions(self, key: ArtifactKey) -> list[Record]:
         """Return the superseded versions that the visible version's `attrs.versions` keeps.
@@ -486,7 +534,7 @@ class Versions:
         sequence = int.from_bytes(entry[32:40], "big")
         root = entry[40:]
         for record in self._inventory.with_content(root):
-            if record.key.hash != key_hash or record.sequence != sequence:
+            if record.key.hash != key_hash or record.sequence != sequence or self._inventory.is_thin(record):
                 continue
             is_superseded = record in self._older.get(record.key, {}) and not self.is_predecessor(record)
             if is_superseded and record not in self._last_versions(record.key):

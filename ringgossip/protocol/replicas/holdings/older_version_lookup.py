@@ -84,7 +84,7 @@ class OlderVersionLookup:
         """
         newest = self._catalog.get(key)
         last_ended_sequence = 0 if newest is None else self._older_records.last_ended_sequence(newest)
-        held_here = self._versions.claimed_versions(key)
+        held_here = self._versions.whole_claimed_versions(key)
         other_holders = self._live_holders(key)
         newest_first = sorted(
             self._older_records.known_records(key).values(), key=lambda record: record.sequence, reverse=True
@@ -106,7 +106,7 @@ class OlderVersionLookup:
         key = record.key
         newest = self._catalog.get(key) or record
         entries = [entry for entry, peers in self._live_holders(key).items() if peers]
-        entries += map(entry_of, self._versions.claimed_versions(key))
+        entries += map(entry_of, self._versions.whole_claimed_versions(key))
         entries += map(entry_of, self._bucket.records(key))
         later_roots = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
         return len(later_roots) >= max(1, newest.attrs.versions)
@@ -231,7 +231,7 @@ class OlderVersionLookup:
         newest = self._catalog.get(key)
         if lease and (record != newest or self._catalog.is_unlisted(key)):
             self._versions.lease(record, now)
-        if newest is None or record in self._versions.claimed_versions(key):
+        if newest is None or record in self._versions.whole_claimed_versions(key):
             return []
         if key in self._fetches and self._fetches[key].record != record:
             return []  # another caller's version comes first

@@ -263,7 +263,7 @@ class Placement:
     def holders_with_sequences(self, record: Record) -> Incumbents:
         """Return (node, its highest sequence) for each holder of any version of the artifact, us included."""
         sequences = self._replica_map.latest_sequences(record.key.hash)
-        our_sequence = self._versions.held_sequence(record.key)
+        our_sequence = self._versions.whole_sequence(record.key)
         if our_sequence:
             sequences[self._me] = our_sequence
         return tuple(sequences.items())
@@ -280,7 +280,7 @@ class Placement:
     def is_unplaced(self, newest: Record) -> bool:
         """Return whether we lack a listed version that has fewer replicas than `copies`, and is not lost."""
         current = self.current_version(newest)
-        if current is None or self._versions.held_sequence(newest.key) >= current.sequence:
+        if current is None or self._versions.whole_sequence(newest.key) >= current.sequence:
             return False
         if self._catalog.unlisted(newest):
             return False
@@ -293,7 +293,7 @@ class Placement:
         newest = self._catalog.with_key_hash(key_hash_of(entry))
         if newest is None:
             return None
-        held = self._versions.visible(newest.key)
+        held = self._versions.visible_whole(newest.key)
         if held is None:
             return None
         sequence, _ = version_of(entry)
@@ -319,7 +319,7 @@ class Placement:
     def holders(self, record: Record) -> list[PeerId]:
         """Like `other_holders`, including this peer."""
         holders = [peer for peer in self.other_holders(record) if peer != self._me]
-        if self._versions.held_sequence(record.key) >= record.sequence:
+        if self._versions.whole_sequence(record.key) >= record.sequence:
             holders.append(self._me)
         return holders
 
@@ -375,7 +375,7 @@ class Placement:
         """
         holders = self.staying_members(self.other_holders(record))
         holds_replica = (
-            record.origin != self._name and self._versions.held_sequence(record.key) >= record.sequence
+            record.origin != self._name and self._versions.whole_sequence(record.key) >= record.sequence
         )
         if holds_replica and not self._rules.is_leaving:
             holders.append(self._rules.myself())
@@ -462,7 +462,7 @@ class Placement:
         id is. Only the current version of a listed artifact is repaired.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or self._versions.visible(record.key) != record:
+        if newest is None or self._versions.visible_whole(record.key) != record:
             return False
         if self.current_version(newest) != record or self._catalog.unlisted(newest):
             return False

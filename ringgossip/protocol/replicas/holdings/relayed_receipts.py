@@ -17,7 +17,7 @@ The relay rate-limits each sender, and A rejects late or repeated messages by th
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.passes import Survey
@@ -132,7 +132,8 @@ class RelayedReceipts:
 
     def on_copy_added(self, record: Record, now: float) -> None:
         """Queue the announcement of a verified, fsynced and visible copy."""
-        self._queue_update(record, is_held=True, now=now)
+        if not self._inventory.is_thin(record):
+            self._queue_update(record, is_held=True, now=now)
 
     def on_copy_dropped(self, record: Record, now: float) -> None:
         """Queue the announcement that we dropped a copy."""
@@ -241,7 +242,8 @@ class RelayedReceipts:
 
     def _entries_held_from(self, origin: str) -> list[bytes]:
         """Return the entries of the versions that we hold from this origin, at most `MAX_REPORTED`."""
-        records = islice(self._inventory.by_origin.get(origin, ()), MAX_REPORTED)
+        whole = filterfalse(self._inventory.is_thin, self._inventory.by_origin.get(origin, ()))
+        records = islice(whole, MAX_REPORTED)
         distinct_entries = dict.fromkeys(map(entry_of, records))
         return list(distinct_entries)
 

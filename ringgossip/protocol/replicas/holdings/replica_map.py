@@ -141,7 +141,7 @@ class ReplicaMap:
 
     def restore(self) -> None:
         """Load our own holdings from the inventory at startup."""
-        for record in self._inventory.versions():
+        for record in self._inventory.whole_versions():
             self._note_own(entry_of(record))
 
     def is_announced(self, entry: bytes) -> bool:
@@ -174,7 +174,7 @@ class ReplicaMap:
         copy of an artifact or drop our last.
         """
         entry = entry_of(record)
-        if not self._note_own(entry):
+        if self._inventory.is_thin(record) or not self._note_own(entry):
             return []
         return self._announce(entry, concerned, audience, now)
 

@@ -294,7 +294,7 @@ class Drain:
         below = tuple(self._describe(item, now) for item in short)
         not_covered = tuple(
             f"{record.key.text}@{record.sequence}"
-            for record in self._context.inventory.versions()
+            for record in self._context.inventory.whole_versions()
             if self._coverage.is_exempt(record) and not self._guard.other_holders(record)
         )
         return DrainReport(len(run.copied), below, now - run.began, not_covered)

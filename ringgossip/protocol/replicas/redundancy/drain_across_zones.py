@@ -52,7 +52,7 @@ class ZoneHandover:
         """Find the versions that need a successor."""
         self._copies = {}
         for record in self._versions.all_visible():
-            if self._offering.successors_outside_zone(record):
+            if self._versions.visible_whole(record.key) and self._offering.successors_outside_zone(record):
                 self._copies[record.key] = _Copy(record)
 
     def end(self) -> None:

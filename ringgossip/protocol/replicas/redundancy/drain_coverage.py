@@ -83,7 +83,7 @@ class DrainCoverage:
         for record, claims in self._context.versions.held_with_claims(key).items():
             is_exact = self._is_kept_exactly(record, claims)
             is_our_best_copy = bool(claims & (Claim.NEWEST | Claim.ONLY_ONE_LEFT))
-            if not is_exact and not is_our_best_copy:
+            if not (is_exact or is_our_best_copy) or self._context.inventory.is_thin(record):
                 continue
             item = unmatched.pop(record, None)
             if item is None:

@@ -369,7 +369,7 @@ class LostVersions:
     def _has_any_holder(self, key: ArtifactKey) -> bool:
         """Return whether we or a living member hold any version of an artifact."""
         holders = self._replica_map.latest_sequences(key.hash)
-        return bool(self._versions.held_sequence(key) or self._placement.live_peers(holders))
+        return bool(self._versions.whole_sequence(key) or self._placement.live_peers(holders))
 
     def _download_if_wanted(self, newest: Record, now: float) -> Out:
         """Request a download if we want the artifact. `Substitution` swaps in the fallback, if any."""
