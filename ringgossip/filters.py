@@ -67,11 +67,19 @@ class Filter(NamedTuple):
     match: str = "*"
     conditions: Conditions = ()
     exclude: tuple[str, ...] = ()
+    delivers: bool = False  # It stands for a rule of `deliver:`, whose patterns also apply inside folders.
 
     def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
         """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
-        is_named = kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
+        if kind != self.kind or is_excluded(name, self.exclude):
+            return False
+        looks_inside = self.delivers and kind == "models" and name.endswith("/")
+        is_named = fits(name, self.match) or (looks_inside and may_fit_inside(name, self.match))
         return is_named and meets(name, metadata, dict(self.conditions))
+
+    def may_skip_inside(self, folder: str) -> bool:
+        """Return whether it may leave out files of a folder, whose name ends in a slash."""
+        return self.delivers and any(_may_fit_below(glob, folder) for glob in self.exclude)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the filter as node.yaml writes it."""
@@ -184,11 +192,12 @@ def _same(one: object, other: object) -> bool:
 
 
 # --- filters in node metadata -----------------------------------------------------------------
-# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE},EXCLUDE...]` in JSON. A peer that does not see a
-# filter does not count that node's copy, and chooses one more holder. So a filter that is too long to
-# advertise costs an extra copy, never a missing one.
+# Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE},EXCLUDE...]` in JSON; that of a `deliver:` rule
+# begins with `take:`. A peer that does not see a filter does not count that node's copy, and chooses one more
+# holder. So a filter that is too long to advertise costs an extra copy, never a missing one.
 
-_PREFIX = "want:"
+_WANT, _TAKE = "want:", "take:"
+_PREFIXES = (_WANT, _TAKE)
 _MAX_WORD = 128  # the limit of every text in node metadata
 _MAX_BYTES = 400  # for all filters together: a third of the metadata's size limit
 
@@ -198,17 +207,18 @@ def with_filters(abilities: frozenset[str], filters: Iterable[Filter]) -> frozen
     ours: set[str] = set()
     for wanted in filters:
         fields = [wanted.kind, wanted.match, dict(wanted.conditions), *wanted.exclude]
-        word = _PREFIX + json.dumps(fields, separators=(",", ":"))
+        prefix = _TAKE if wanted.delivers else _WANT
+        word = prefix + json.dumps(fields, separators=(",", ":"))
         is_valid = len(word) <= _MAX_WORD and word.isprintable()
         if is_valid and len("  ".join({*ours, word})) <= _MAX_BYTES:
             ours.add(word)
-    return frozenset(word for word in abilities if not word.startswith(_PREFIX)) | ours
+    return frozenset(word for word in abilities if not word.startswith(_PREFIXES)) | ours
 
 
 @lru_cache(maxsize=256)
 def filters_of(abilities: frozenset[str]) -> tuple[Filter, ...]:
     """Return the filters that a member advertises, ignoring those that we cannot read."""
-    words = sorted(word for word in abilities if word.startswith(_PREFIX))
+    words = sorted(word for word in abilities if word.startswith(_PREFIXES))
     return tuple(filter(None, map(_read_word, words)))
 
 
@@ -221,7 +231,9 @@ def _read_word(word: str) -> Filter | None:
         case [str(kind), str(glob), dict(given), *exclude]:
             are_values = all(isinstance(value, Value) for value in given.values())
             if are_values and all(isinstance(pattern, str) for pattern in exclude):
-                return Filter(kind, glob, tuple(sorted(given.items())), tuple(exclude))
+                return Filter(
+                    kind, glob, tuple(sorted(given.items())), tuple(exclude), word.startswith(_TAKE)
+                )
     return None
 
 
@@ -239,11 +251,20 @@ class Exclusions:
         """Return whether this file or folder is excluded. Does not check the folders above it."""
         return bool(self._by_name.match(path.rpartition("/")[2]) or self._by_path.match(path))
 
-    def covers(self, path: str) -> bool:
-        """Return whether this file or folder, or a folder above it, is excluded."""
-        while path and not self.has(path):
+    def covers(self, path: str, below: str = "") -> bool:
+        """Return whether this file or folder is excluded, or a folder between it and the one `below`."""
+        while len(path) > len(below) and not self.has(path):
             path = path.rpartition("/")[0]
-        return bool(path)
+        return len(path) > len(below)
+
+
+def _may_fit_below(glob: str, folder: str) -> bool:
+    """Return whether a pattern of `exclude:` may fit an entry of a folder, judging by its literal start."""
+    glob = glob.removesuffix("/")
+    if "/" not in glob:
+        return True
+    literal, *wild = re.split(r"[*?[]", glob.removeprefix("/"), maxsplit=1)
+    return literal.startswith(folder) or (bool(wild) and folder.startswith(literal))
 
 
 def _any_of(globs: Iterable[str]) -> re.Pattern[str]:
@@ -256,3 +277,26 @@ _exclusions: Final = lru_cache(maxsize=256)(Exclusions)
 def is_excluded(name: str, exclude: tuple[str, ...]) -> bool:
     """Return whether an `exclude:` covers an artifact's name."""
     return bool(exclude) and _exclusions(exclude).covers(name.removesuffix("/"))
+
+
+class InnerExclusions(NamedTuple):
+    """An `exclude:`, applied to the entries of one folder that travels as a whole."""
+
+    exclude: tuple[str, ...] = ()
+    folders: tuple[str, ...] = ()  # its paths, without the last slash: a symlink also has its target's
+
+    def has(self, path: str) -> bool:
+        """Return whether the entry at this path inside the folder is left out."""
+        return any(_exclusions(self.exclude).covers(f"{top}/{path}", below=top) for top in self.folders)
+
+
+NOTHING_EXCLUDED: Final = InnerExclusions()
+
+
+class Skipping(NamedTuple):
+    """The files of a folder that a reader does not download: those that each of its rules excludes."""
+
+    rules: tuple[InnerExclusions, ...]
+
+    def has(self, path: str) -> bool:
+        return all(rule.has(path) for rule in self.rules)

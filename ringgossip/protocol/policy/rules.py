@@ -17,7 +17,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.events import ReceivingChanged
-from ringgossip.filters import with_filters
+from ringgossip.filters import Skipping, with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import all_kinds
@@ -35,8 +35,10 @@ from ringgossip.protocol.membership.node_metadata import (
 from ringgossip.protocol.policy.census import (
     Census,
     selects,
+    skipping,
     wanted_kinds,
     wants_some,
+    with_narrowed_role,
 )
 from ringgossip.protocol.policy.eligibility import (
     Candidate,
@@ -148,7 +150,7 @@ class Rules:
         facts = self._facts
         settings = self.settings
         delivered = {rule.kind for rule in settings.deliver if not rule.is_by_node}
-        return Candidate(
+        me = Candidate(
             self.name,
             self.me,
             role=facts.role,
@@ -168,6 +170,7 @@ class Rules:
             enrolled=JOINED not in facts.abilities,
             ranked_kinds=tuple(kind for kind in RANKED_KINDS if kind in delivered),
         )
+        return with_narrowed_role(me, collects=settings.collects)
 
     @property
     def zone(self) -> str:
@@ -284,6 +287,10 @@ class Rules:
     def takes(self, record: Record) -> bool:
         """Return whether our role, `want:` or filters select a version that is not outranked here."""
         return selects(self.myself(), record) and not self.is_outranked_for(self.me, record)
+
+    def skipping(self, record: Record) -> Skipping | None:
+        """Return the files of a folder that none of our rules takes, if there may be any."""
+        return skipping(self.myself(), record)
 
     def has_unconfirmed_expiry(self, record: Record) -> bool:
         """Return whether a version is listed only because no member confirms our clock."""

@@ -112,7 +112,7 @@ async def test_deleted_note_goes_with_the_next_save(run: Run) -> None:
     assert files(run) == {"step-1.pt", "step-2.pt"}
 
 
-@on_peers(kind="npz")
+@on_peers(kind="files")
 async def test_data_follows_deletions_with_its_next_save(run: Run) -> None:
     await run.save("a.bin", "b.bin", size=10_000)
     await run.save(delete="a.bin b.bin", rest=LONG)
