@@ -76,9 +76,9 @@ class Cutoffs:
 
     def is_cut_off(self, record: Record) -> bool:
         """Return whether a cutoff ends this record."""
-        return not record.withdrawn and (
-            self._ends_by_name(record) or self.ends_by_count(record, record.attrs)
-        )
+        if record.withdrawn or not (self._by_name or self._by_series):
+            return False  # Spares decoding the attributes.
+        return self._ends_by_name(record) or self.ends_by_count(record, record.attrs)
 
     def _ends_by_name(self, record: Record) -> bool:
         carriers = self._by_name.get((record.series, subject_of(record.name))) if self._by_name else None

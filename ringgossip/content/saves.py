@@ -25,14 +25,13 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.record import Record
 
-MAX_SAVE_FILES: Final = (
-    1000  # Nothing of a save is sent until all is hashed, or delivered until all is staged.
-)
 COMMITTED: Final = "committed"  # the metadata key of the files of a commit
 _ROOT_BYTES: Final = 4
 _PARTNER: Final = re.compile(rb"(.{%d})([^/]+)/" % _ROOT_BYTES, re.DOTALL)
 _MAX_BYTES: Final = 400  # A record has 1,000.
 MAX_NAMED: Final = 32  # Of this many of the largest files, a record names those that fit.
+_MANY_FILES: Final = 256
+_NAMED_AMONG_MANY: Final = 2  # Each further name makes every walk through the save longer.
 _WHOLE_NAME: Final = "\\"
 
 Partners = Mapping[str, bytes]  # the start of a root, by name
@@ -57,9 +56,10 @@ def is_committed(record: Record) -> bool:
 
 def is_same_save(record: Record, other: Record) -> bool:
     """Return whether two versions were signed as one save."""
-    if (record.kind, record.origin) != (other.kind, other.origin) or not record.attrs.partners:
+    if (record.kind, record.origin) != (other.kind, other.origin):
         return False
-    return record.attrs.published_at == other.attrs.published_at
+    is_simultaneous = record.attrs.published_at == other.attrs.published_at
+    return is_simultaneous and bool(record.attrs.partners and other.attrs.partners)
 
 
 def writing_order(record: Record) -> tuple[int, bool, int]:
@@ -78,6 +78,8 @@ def pack_save(files: Sequence[SavedFile], earlier: Sequence[SavedFile] = ()) -> 
     between `files` leads through them, and each of `files` names its share of them.
     """
     largest = _largest([*earlier, *files])
+    if len(files) > _MANY_FILES:
+        del largest[_NAMED_AMONG_MANY:]
     following = [*files[1:], *files[:1]]
     shares = (_largest(earlier[at :: len(files)]) for at in range(len(files)))
     return {file.name: _pack(file.name, [*files[:1], *largest]) for file in earlier} | {

@@ -34,7 +34,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
-from ringgossip.content.saves import MAX_NAMED, MAX_SAVE_FILES, is_committed
+from ringgossip.content.saves import MAX_NAMED, is_committed
 from ringgossip.content.steps import Step
 from ringgossip.folders.tombstones import Replaced, is_protected, tombstone_attrs
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -302,7 +302,7 @@ class Commits:
             files = {
                 name: file for name, file in last.files.items() if name not in commit.deleted
             } | commit.files
-            if not last.is_being_signed and len(files) <= MAX_SAVE_FILES:
+            if not last.is_being_signed:
                 # One scope contains the other, so the shorter covers both.
                 last.scope = min(last.scope, commit.scope, key=len)
                 last.files, last.made_at = files, commit.made_at

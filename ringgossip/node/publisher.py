@@ -4,6 +4,7 @@ Files can be published in a batch that shares one thread handoff, one transactio
 message, which are most of the cost for tiny files. One failing file does not fail the batch.
 """
 
+import math
 import os
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -46,6 +47,9 @@ from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.secret_files import secret_at
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback
 
+_SAVE_TICK = 0.002  # seconds. Records state their time in milliseconds.
+_SIGNED_AT_ONCE = 1000  # A save of more files is signed in steps, so that the peer goes on answering.
+
 _Answer = Published | PublishRefused
 # A call into the core: it takes a ticket (request id) and the current time, and returns effects.
 _Question = Callable[[int, float], list[Effect]]
@@ -80,7 +84,6 @@ class Publication:
     expected: Expectation | None = None  # Refuse the remains of an interrupted save.
     # Set if its batch is one save, of which all is signed or nothing: the files of it that have left before.
     earlier: Collection[str] | None = None
-    left_at: float | None = None  # All files of a save get one time, also if they are in several batches.
     is_committed: bool = False  # The program has stated its save, so even the same content gets a version.
     prepared: Prepared | None = None  # the result of `check`
     take_as_copy: Callable[[Prepared], bool] | None = None  # If it returns True, the outcome is `OnlyACopy`.
@@ -128,6 +131,7 @@ class Publisher:
         self._engine = engine
         # The queue of publications for each (kind, name). Each sets its event when it finishes.
         self._turns: dict[tuple[str, str], list[trio.Event]] = {}
+        self._last_save_at = -math.inf
 
     async def publish(self, batch: Sequence[Publication], readers: Workers, deadline: float) -> list[Outcome]:
         """Publish files with distinct names, reading them in `readers`; return each file's outcome."""
@@ -150,7 +154,7 @@ class Publisher:
                     self.discard([prepared.pop(index)])
                     found[index] = OnlyACopy(file.root)
             stated = self._statements([batch[index] for index in prepared], list(prepared.values()))
-            at = trio.current_time() if is_save else None
+            at = self._time_of_save() if is_save else None
             questions = [
                 (partial(self._sign, file, batch[index], stated.get(file.name, NO_STATEMENT), at), file)
                 for index, file in prepared.items()
@@ -158,6 +162,11 @@ class Publisher:
             for index, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
                 found[index] = self._outcome(prepared[index], answer)
             return list(found.values())
+
+    def _time_of_save(self) -> float:
+        """Return the time for the records of a save. It identifies the save, so no two get the same."""
+        self._last_save_at = max(trio.current_time(), self._last_save_at + _SAVE_TICK)
+        return self._last_save_at
 
     def _read_all(self, jobs: list[Callable[[], Prepared]]) -> list[Prepared | Exception]:
         """Prepare the files of a batch, and make their snapshots durable together. Blocks."""
@@ -431,7 +440,6 @@ class Publisher:
         self, one: Prepared, what: Publication, stated: Statement, at: float | None, ticket: int, now: float
     ) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, {**one.metadata, **stated.label})
-        at = what.left_at if at is None else at
         versions = what.versions or stated.versions or 1
         attrs = VersionAttributes(modified_ns=one.modified_ns, versions=versions, lifetime=what.lifetime)
         attrs = attrs._replace(
@@ -478,6 +486,14 @@ class Publisher:
 
         Prepared content that the core does not sign is discarded.
         """
+        answers: list[_Answer | None] = []
+        for start in range(0, len(questions), _SIGNED_AT_ONCE):
+            answers += await self._ask_at_once(questions[start : start + _SIGNED_AT_ONCE], deadline)
+        return answers
+
+    async def _ask_at_once(
+        self, questions: Sequence[tuple[_Question, Prepared | None]], deadline: float
+    ) -> list[_Answer | None]:
         engine, answers, answered = self._engine, dict[int, _Answer](), trio.Event()
 
         def on_answer(index: int, answer: _Answer) -> None:
@@ -491,9 +507,8 @@ class Publisher:
             for index, (question, _) in enumerate(questions):
                 ticket = engine.pending.add(partial(on_answer, index))
                 engine.perform(question(ticket, trio.current_time()))
-        if questions:
-            with trio.move_on_at(deadline):
-                await answered.wait()
+        with trio.move_on_at(deadline):
+            await answered.wait()
         return [answers.get(index) for index in range(len(questions))]
 
     def _outcome(self, prepared: Prepared, answer: _Answer | None) -> Outcome:

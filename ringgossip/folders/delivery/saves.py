@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import is_committed, writing_order
+from ringgossip.content.saves import is_committed, is_same_save, writing_order
 from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.content.steps import numbered_folders
@@ -39,6 +39,8 @@ _TORN_SECONDS: Final = 60.0  # until a file of a torn save may go ahead
 _BEHIND_SECONDS: Final = 10.0  # until `status` says that a folder is behind
 _MAX_LAG: Final = 600.0  # seconds for which a file waits while later saves arrive
 _AHEAD: Final = "is of a later save than other files of its folder"  # This note marks a file that went ahead.
+_LOST: Final = "waits for other files of its newest save, which no living node has"
+_MANY_DOWNLOADS: Final = 8
 _MAX_CHECKED: Final = 250  # waiting slots for each call of `check_all`
 
 
@@ -221,6 +223,9 @@ class SaveDeliveries:
         # No other file waits for this one, as when its name has expired. Only its step can delay it.
         if not versions.is_needed(newest.name):
             return Decision(None if self._steps.obstacle(newest) else newest)
+        if self._is_first_and_arriving(newest, versions):
+            return Decision(record=None, note=_note_if_late(now - since))
+
         # This file's version in the last save that is whole on this node.
         record = versions.here.choose(newest.name)
         if record is not None and not is_older(record, newest):  # The newest save is whole.
@@ -237,7 +242,7 @@ class SaveDeliveries:
             is_torn |= obstacle.is_final  # No download can complete the step.
             note = f"waits, because {obstacle.why}" if waited >= _BEHIND_SECONDS else ""
         elif may_use_earlier_trainer and (earlier := self._of_earlier_trainer(slot, newest, now)) is not None:
-            note = "waits for other files of its newest save, which no living node has"
+            note = _LOST
             # A trainer took over, and was lost before its first save was sent in full. Use the file of the
             # trainer before it, once that and its partners are on this node.
             theirs = self._versions(earlier, now)
@@ -251,9 +256,7 @@ class SaveDeliveries:
         ):
             return Decision(newest, note=_AHEAD, is_torn=is_torn)
         else:
-            why = "no living node has" if is_torn else "are still to arrive"
-            is_late = is_torn or waited >= _BEHIND_SECONDS
-            note = f"waits for other files of its newest save, which {why}" if is_late else ""
+            note = _LOST if is_torn else _note_if_late(waited)
         # `newest` has to wait. Meanwhile deliver `record`, from an earlier save, if that is progress.
         entry = self._folder.entry(slot)
         if record is None or not versions.lacks(slot, record) or self._awaits_shards(record, versions):
@@ -262,6 +265,17 @@ class SaveDeliveries:
             return Decision(record=None, note=note, is_torn=is_torn)
         swap = self._swap(slot, record, versions) if record.key == newest.key else Swap()
         return Decision(record, swap, note, is_torn)
+
+    def _is_first_and_arriving(self, record: Record, versions: FolderVersions) -> bool:
+        """Return whether a new name waits for a file of a large save that is being downloaded.
+
+        This answer needs no walk through the save, which would take quadratic time over all arrivals.
+        """
+        if record.sequence > _first_sequence(record) or self._query.steps.of(record) is not None:
+            return False
+        pulled = (pull.record for pull in self._query.pulls() if not pull.stall_reported)
+        awaited = (file for file in pulled if is_same_save(file, record) and versions.is_needed(file.name))
+        return len(list(islice(awaited, _MANY_DOWNLOADS))) == _MANY_DOWNLOADS
 
     def _is_still_ahead(self, slot: Slot, newest: Record, versions: FolderVersions) -> bool:
         """Return whether a file has gone ahead, and one of its partners is still not delivered."""
@@ -435,6 +449,12 @@ class SaveDeliveries:
         return next(
             (file for file in save if file.name.removesuffix("/") == slot.name and not file.withdrawn), None
         )
+
+
+def _note_if_late(waited: float) -> str:
+    if waited < _BEHIND_SECONDS:
+        return ""
+    return "waits for other files of its newest save, which are still to arrive"
 
 
 def _first_sequence(record: Record) -> int:

@@ -9,7 +9,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from ringgossip.content.saves import MAX_SAVE_FILES
+from ringgossip.content.named_paths import is_pointer_name
+from ringgossip.content.series import numbering_of
 from ringgossip.folders.mirror.expected_files import Shape, total
 from ringgossip.folders.mirror.save_boundaries import SaveBoundaries
 
@@ -56,14 +57,32 @@ class SaveBatch(NamedTuple):
 
     names: list[str]  # the oldest first
     earlier: Collection[str] = ()  # the files of their save that were sent before them
-    left_at: float | None = None  # when its save was sent, if that was too large for one batch
 
 
-def within_limit(batch: SaveBatch, now: float) -> list[SaveBatch]:
-    """Return a batch as it is or, if it is too large, one for each file."""
-    if len(batch.names) + len(batch.earlier) <= MAX_SAVE_FILES:
+def by_checkpoint(batch: SaveBatch) -> list[SaveBatch]:
+    """Split a batch that has several checkpoints of one series, so that readers can get the newest first.
+
+    A user copies a whole run into the folder, or a trainer saves faster than the settle time. A `latest` goes
+    with the last checkpoint. Another file, such as `best.txt`, may need any of them, and prevents the split.
+    """
+    steps: dict[str, set[tuple[str, ...]]] = {}
+    for numbering in map(numbering_of, batch.names):
+        if numbering.is_labelled:
+            steps.setdefault(numbering.series, set()).add(numbering.step)
+    repeated = {step for of_series in steps.values() if len(of_series) > 1 for step in of_series}
+
+    checkpoints: dict[tuple[str, ...], list[str]] = {}
+    for name in batch.names:
+        numbering = numbering_of(name)
+        is_repeated = numbering.is_labelled and numbering.step in repeated
+        checkpoints.setdefault(numbering.step if is_repeated else (), []).append(name)
+    others = checkpoints.pop((), [])
+    if not checkpoints or not all(map(is_pointer_name, others)):
         return [batch]
-    return [SaveBatch([name], left_at=now) for name in batch.names]
+    *older, last = checkpoints.values()
+    in_last = {*last, *others}
+    newest = SaveBatch([name for name in batch.names if name in in_last], batch.earlier)
+    return [*map(SaveBatch, older), newest]
 
 
 def by_quiet_moments(times: Mapping[str, int], settle: float) -> list[list[str]]:

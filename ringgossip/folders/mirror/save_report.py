@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from ringgossip._base.text import command_for, names_text
 from ringgossip.config import ShareFolder
-from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.records import ShareRecords
@@ -20,10 +19,7 @@ _MAX_NAMES: Final = 20
 
 
 def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
-    """Yield a warning if readers may have got the last save in part.
-
-    That is so if it was sent without some of its usual files, or had too many files for one batch.
-    """
+    """Yield a warning if the last save was sent without some of its usual files."""
     save = saves.last_published
     what = f"the last save in {share.folder}"
     # `lacking` counts the missing files by pattern, such as `rank#.pt`, and `shape` those that it has.
@@ -35,12 +31,6 @@ def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
             f"{what}, with {name}, was sent {how} its usual {names_text(sorted(save.lacking))}",
             f"if it was interrupted, save again, or find the one before with "
             f"`{command_for('versions', share.kind, name)}`; with --commits nothing is guessed",
-        )
-    if saves.oversized:
-        yield problem(
-            "save_in_doubt",
-            f"{what} has {saves.oversized:,} files, and more than {MAX_SAVE_FILES:,} arrive one by one",
-            "if they belong together, set `folders: true`, which sends each subfolder as one version",
         )
 
 

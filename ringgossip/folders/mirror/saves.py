@@ -67,11 +67,6 @@ class Saves:
         """Name -> reason, for the files of a save that cannot be sent yet."""
         return self._schedule.waiting
 
-    @property
-    def oversized(self) -> int:
-        """The number of files in the last save if it was too large for one batch; else 0."""
-        return self._schedule.oversized
-
     def scanned(self, ready: list[str], now: float) -> list[SaveBatch]:
         """Process one scan, and return the batches to publish now.
 

@@ -23,10 +23,9 @@ from itertools import chain, filterfalse
 from typing import Final
 
 from ringgossip._base.text import names_text
-from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
-from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, within_limit
+from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, by_checkpoint
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading
@@ -49,7 +48,6 @@ class Schedule:
         self._expected = expected
         self._restless_sent_at = -math.inf
         self.last_sent = Save()
-        self.oversized = 0  # the number of files in the last save, if too many for one batch; else 0
         self.waiting: dict[str, str] = {}  # name -> reason, for `status`
 
     def take(self, ready: list[str], now: float) -> list[SaveBatch]:
@@ -78,11 +76,7 @@ class Schedule:
                 settling.seen[name].take_as_finished()
                 # A file that every save overwrites must not add up rewrites until it counts as restless.
                 self._changes.histories[name].rewrites = 0
-        for batch in (*before_start, *current):
-            count = len(batch.names) + len(batch.earlier)
-            self.oversized = count if count > MAX_SAVE_FILES else 0
-        # A save with too many files becomes one batch for each file.
-        parts = (part for batch in batches for part in within_limit(batch, now))
+        parts = (part for batch in batches for part in by_checkpoint(batch))
         return [*parts, *(SaveBatch([name]) for name in alone)]
 
     def _may_try(self, names: Iterable[str], now: float) -> bool:
@@ -114,8 +108,7 @@ class Schedule:
             )
             if all(name in finished or self._unsent.was_refused(name) for name in coming):
                 # The files of this save that were published before the restart. The new records name them.
-                earlier = list(filter(self._unsent.was_sent, save.sent))
-                yield SaveBatch(names, earlier if len(names) + len(earlier) <= MAX_SAVE_FILES else ())
+                yield SaveBatch(names, list(filter(self._unsent.was_sent, save.sent)))
 
     def _take_current(self, now: float) -> Iterable[SaveBatch]:
         """Yield the current save as one batch if it can be sent; otherwise note the reason in `waiting`.

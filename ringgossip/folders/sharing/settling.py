@@ -76,7 +76,7 @@ class Seen:
     had_name_conflict: bool = False  # with a published name, as `step-5/` has with `step-5/a.pt`
     is_truncated: bool = False  # it was refused as the remains of an interrupted save
     failed_check: bool = False  # it failed any check of its content
-    left_at: float | None = None  # when its save was sent, if that was too large for one batch
+
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     written_at: float = -math.inf  # the last scan that found another size or mtime than the one before

@@ -25,7 +25,6 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
-from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.errors import ArtifactRefused, OperationFailed, TimedOut
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState, overlaps
 from ringgossip.node.commits.listing import ScanResult, list_scope
@@ -229,15 +228,10 @@ class CommittedFolder:
         return await call(partial(copies.make, copied, prefix, first=len(files)))
 
     def _require_possible(self, listing: ScanResult, commit: Commit) -> None:
-        """Raise `ArtifactRefused` for an unreadable file, too many changes, or a name we may not publish."""
+        """Raise `ArtifactRefused` for an unreadable file, or a name we may not publish."""
         if listing.unreadable:
             name, why = next(iter(listing.unreadable.items()))
             raise ArtifactRefused(f"{self.share.folder / name}: {why}; correct that, or exclude it")
-        if len(commit.files) > MAX_SAVE_FILES:
-            raise ArtifactRefused(
-                f"{len(commit.files):,} files have changed, and a save may have {MAX_SAVE_FILES:,}: commit "
-                "each subfolder on its own, or set `folders: true`, which sends each as one version"
-            )
         for name in commit.files:
             if not self._query.may_publish(self.share.kind, name):
                 raise ArtifactRefused(

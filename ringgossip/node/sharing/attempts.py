@@ -185,7 +185,6 @@ class Attempts:
             ),
             expected=self._expectation(name, signature),
             earlier=earlier,
-            left_at=seen.left_at,
             after=after,
             signed=signed,
         )

@@ -100,11 +100,10 @@ class PublishBacklog:
         if self._copies is not None:
             batches = self._hold_back(batches, self._copies)
         old_games = self._old_among(batches)
-        for names, earlier, left_at in batches:
+        for names, earlier in batches:
             files = {name: self._settling.seen[name].signature for name in names}
             for name in names:
                 self._settling.seen[name].busy = True
-                self._settling.seen[name].left_at = left_at
             first, *others = names
             if first in old_games:
                 continue

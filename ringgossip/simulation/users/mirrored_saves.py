@@ -71,7 +71,6 @@ class MirroredSaves:
         if truncated:
             return []
         stated = self._statements(batch) if is_save else {}
-        left_at = now if is_save else batch.left_at
         found = []
         for name in batch.names:
             seen = settling.seen[name]
@@ -82,7 +81,7 @@ class MirroredSaves:
                     preexisting=seen.preexisting,
                     revive=settling.revives(name),
                     statement=stated.get(name, NO_STATEMENT),
-                    published_at=0 if left_at is None else int(1000 * self._core.query.wall(left_at)),
+                    published_at=int(1000 * self._core.query.wall(now)) if is_save else 0,
                     answered=partial(self._answered, name, seen.signature, now),
                     is_overwritten=seen.is_overwritten,
                 )

@@ -103,8 +103,8 @@ class Publishing:
             raise store_error(problem, f"{path} cannot be prepared") from None
         finally:
             self._unsigned.end_reading()
-        for waiting in displaced:
-            self._unsigned.release(waiting.stored)
+        if displaced:
+            self._unsigned.release(displaced)
         stored = taken.stored
         # A caller may pass on the metadata of JSON Lines, whose epoch would make a database look like them.
         stated = without_epoch(metadata) if is_jsonl_metadata(kind, metadata) else metadata
@@ -145,10 +145,9 @@ class Publishing:
         with path.open("r+b", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
             stored = self._files.adopt(path, file.fileno(), size, chunk_size)
-        for waiting in self._unsigned.retain(
-            kind, name, "", SourceRead(stored, SourceRow(b"", stored.root, facts, ()))
-        ):
-            self._unsigned.release(waiting.stored)
+        taken = SourceRead(stored, SourceRow(b"", stored.root, facts, ()))
+        if displaced := self._unsigned.retain(kind, name, "", taken):
+            self._unsigned.release(displaced)
         return Prepared(kind, name, size, chunk_size, stored.root, with_facts(metadata, facts), source="")
 
     def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:

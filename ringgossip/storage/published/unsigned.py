@@ -14,12 +14,10 @@ This module reserves the files for 2 and 3. A thread calls `retain` before `end_
 """
 
 import contextlib
-from collections import OrderedDict
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from threading import Lock, get_ident
-from typing import Final
 
 from ringgossip.content.record import (
     Record,
@@ -34,8 +32,6 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.snapshots.snapshot_store import LiveDatabases, Snapshot
-
-_MAX_WAITING: Final = 4096  # maximum number of sources prepared but not yet signed
 
 
 @dataclass(slots=True)
@@ -59,7 +55,7 @@ class Unsigned:
     def __init__(self, *, holdings: Holdings, live: LiveDatabases) -> None:
         self._holdings = holdings
         self._live = live
-        self._waiting: OrderedDict[tuple[str, str, bytes], UnsignedContent] = OrderedDict()
+        self._waiting: dict[bytes, dict[tuple[str, str], UnsignedContent]] = {}  # by root, and kind and name
         # By thread id, the file that the thread is preparing and has not added to `_waiting` yet.
         self._reserved_by_thread: dict[int, StoredFile] = {}
         self._lock = Lock()
@@ -75,7 +71,10 @@ class Unsigned:
             return False
         # A stored file moves from `_reserved_by_thread` to `_waiting`. Checking in that order cannot miss it.
         is_being_read = stored in list(self._reserved_by_thread.values())
-        return is_being_read or any(waiting.stored is stored for waiting in list(self._waiting.values()))
+        return is_being_read or any(waiting is stored for waiting in self._waiting_with(stored.root))
+
+    def _waiting_with(self, root: bytes) -> list[StoredFile]:
+        return [waiting.stored for waiting in list(self._waiting.get(root, {}).values())]
 
     # --- while a source is read -------------------------------------------------------------------
 
@@ -93,8 +92,7 @@ class Unsigned:
                 with contextlib.suppress(StoreError):
                     self._holdings.reader.verify(stored)
         with self._lock:
-            waiting = [entry.stored for entry in self._waiting.values() if entry.stored.root == root]
-            for stored in self._holdings.table.stored_files(root) + waiting:
+            for stored in self._holdings.table.stored_files(root) + self._waiting_with(root):
                 if _serves_source(stored, path, signature):
                     self._reserved_by_thread[get_ident()] = stored
                     return stored
@@ -141,53 +139,56 @@ class Unsigned:
 
     # --- until it is signed -----------------------------------------------------------------------
 
-    def retain(self, kind: str, name: str, source: str, taken: SourceRead) -> list[UnsignedContent]:
-        """Reserve a source's content until it is signed; return the entries that this displaces.
+    def retain(self, kind: str, name: str, source: str, taken: SourceRead) -> StoredFile | None:
+        """Reserve a source's content until it is signed.
 
-        Those are an earlier entry of the same name and content, and the oldest ones beyond `_MAX_WAITING`.
-        The caller must `release` their files.
+        Return the file of an earlier entry with the same name and content, which the caller must `release`.
         """
-        key = (kind, name, taken.stored.root)
         waiting = UnsignedContent(taken.stored, source, overwritten=taken.overwritten, sample=taken.sample)
-        displaced = []
         with self._lock:
-            earlier = self._waiting.pop(key, None)
-            if earlier is not None:
-                waiting.users += earlier.users
-                waiting.overwritten |= earlier.overwritten
-                displaced.append(earlier)
-            self._waiting[key] = waiting
-            while len(self._waiting) > _MAX_WAITING:
-                displaced.append(self._waiting.popitem(last=False)[1])
-        return displaced
+            names = self._waiting.setdefault(taken.stored.root, {})
+            earlier = names.get((kind, name))
+            names[kind, name] = waiting
+            if earlier is None:
+                return None
+            waiting.users += earlier.users
+            waiting.overwritten |= earlier.overwritten
+            return earlier.stored
 
     def waiting_for(self, record: Record | Prepared) -> UnsignedContent | None:
         """Return the prepared source that a record was signed for."""
         with self._lock:
-            return self._waiting.get((record.kind, record.name, record.root))
+            return self._find(record)
 
     def persisted(self, record: Record) -> None:
         """Forget a prepared source whose version now holds its content."""
         with self._lock:
-            self._waiting.pop((record.kind, record.name, record.root), None)
+            self._forget(record)
 
     def discard(self, prepared: Prepared) -> None:
         """Release a prepared source that will not be signed."""
-        key = (prepared.kind, prepared.name, prepared.root)
         with self._lock:
-            waiting = self._waiting.get(key)
-            if waiting is not None:
-                waiting.users -= 1
-                waiting = None if waiting.users else self._waiting.pop(key)
-        if waiting is not None:
-            self.release(waiting.stored)
+            waiting = self._find(prepared)
+            if waiting is None:
+                return
+            waiting.users -= 1
+            if waiting.users:
+                return
+            self._forget(prepared)
+        self.release(waiting.stored)
+
+    def _find(self, record: Record | Prepared) -> UnsignedContent | None:
+        return self._waiting.get(record.root, {}).get((record.kind, record.name))
+
+    def _forget(self, record: Record | Prepared) -> None:
+        names = self._waiting.get(record.root, {})
+        names.pop((record.kind, record.name), None)
+        if not names:
+            self._waiting.pop(record.root, None)
 
     def _is_reserved(self, stored: StoredFile) -> bool:
         """Return whether a reading thread or unsigned content uses `stored`. The caller holds the lock."""
-        return stored in (
-            *(waiting.stored for waiting in self._waiting.values()),
-            *self._reserved_by_thread.values(),
-        )
+        return stored in (*self._waiting_with(stored.root), *self._reserved_by_thread.values())
 
     def release(self, stored: StoredFile) -> None:
         """Delete the file of `stored` if it is ours, and no version, delta or other preparation uses it."""

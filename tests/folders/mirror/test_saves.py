@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.saves import MAX_SAVE_FILES
+from ringgossip.folders.mirror.save import SaveBatch, by_checkpoint
 from tests.folders.mirror.scripted_mirror import ScriptedMirror
 
 PAIR = "a b 8 [a b] "
@@ -72,13 +72,23 @@ def test_heartbeat_holds_up_no_save_and_still_travels():
     assert mirror.left.count(["beat"]) >= 3
 
 
-@pytest.mark.parametrize(
-    ("count", "batches"), [(MAX_SAVE_FILES, 1), (MAX_SAVE_FILES + 1, MAX_SAVE_FILES + 1)]
-)
-def test_save_beyond_the_limit_travels_file_by_file(count, batches):
+def test_save_of_thousands_of_files_is_one_batch():
     mirror = ScriptedMirror()
-    mirror.play(" ".join(f"part{number}" for number in range(count)) + " 6")
-    assert len(mirror.left) == batches
+    mirror.play(" ".join(f"part{number}" for number in range(2000)) + " 6")
+    assert [len(batch) for batch in mirror.left] == [2000]
+
+
+@pytest.mark.parametrize(
+    ("names", "batches"),
+    [
+        ("step1/a step1/b step2/a step2/b latest", ["step1/a step1/b", "step2/a step2/b latest"]),
+        ("step1/a step2/a best.txt", ["step1/a step2/a best.txt"]),
+        ("model_0.pt model_1.pt", ["model_0.pt model_1.pt"]),
+        ("step5.pt best_epoch3.pt", ["step5.pt best_epoch3.pt"]),
+    ],
+)
+def test_checkpoints_that_were_only_found_together_are_saves_of_their_own(names, batches):
+    assert [" ".join(batch.names) for batch in by_checkpoint(SaveBatch(names.split()))] == batches
 
 
 @pytest.mark.parametrize(

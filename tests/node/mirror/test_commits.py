@@ -269,9 +269,9 @@ async def test_open_log_and_open_database_go_along(start, a, b):
 
 
 @pair
-async def test_too_many_files_are_refused(start, a, b):
-    with pytest.raises(ArtifactRefused, match=r"1,001 files.*`folders: true`"):
-        await commit(a, *map(str, range(1001)))
+async def test_commit_may_have_over_a_thousand_files(start, a, b):
+    await commit(a, *map(str, range(1001)))
+    assert len(shown(b)) == 1001
 
 
 @on(a={"share": [SHARE | {"folders": True}]}, b=PLAYER)

@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-from unittest.mock import patch
 
 import pytest
 import trio
@@ -34,13 +33,6 @@ async def test_save_without_its_usual_files_is_reported_until_the_next(start, a,
     assert "without its usual best.pt" in problems(a)["save_in_doubt"]
     await save(a, "models/w.pt", "models/best.pt", text="3")
     assert "save_in_doubt" not in problems(a)
-
-
-@on(a=MIRROR, b=PLAYER)
-async def test_save_beyond_the_limit_is_reported(start, a, b):
-    with patch("ringgossip.folders.mirror.schedule.MAX_SAVE_FILES", 2):
-        await save(a, "models/x", "models/y", "models/z")
-    assert "has 3 files" in problems(a)["save_in_doubt"]
 
 
 @on(a=MIRROR, b=PLAYER)

@@ -160,16 +160,15 @@ async def test_save_of_many_files_appears_only_when_all_are_there(run: Run) -> N
 
 
 @on_peers()
-async def test_save_beyond_the_limit_arrives_and_is_replaced_only_by_as_many_files(run: Run) -> None:
+async def test_save_is_replaced_only_by_as_many_files(run: Run) -> None:
     first, thin, last = (
         [f"step-{step}/part-{at}" for at in range(count)] for step, count in enumerate((9, 7, 9))
     )
-    with patch("ringgossip.folders.mirror.save.MAX_SAVE_FILES", 4):
-        await run.save(*first)
-        await run.save(*thin, delete="step-0")
-        assert files(run) == {*first, *thin}
-        await run.save(*last, delete="step-1")
-        assert files(run) == {*last}
+    await run.save(*first)
+    await run.save(*thin, delete="step-0")
+    assert files(run) == {*first, *thin}
+    await run.save(*last, delete="step-1")
+    assert files(run) == {*last}
 
 
 @on_peers()
