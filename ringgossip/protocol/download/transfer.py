@@ -92,6 +92,7 @@ class Transfer:
         self._demand = demand
         self._inventory = inventory
         self._substitute = substitute
+        self.has_thin_copy = demand.has_thin_copy
         self._holds_enough = holds_enough or (lambda record, now: inventory.holds(record))
         lag = lag or Lag()
         queue = DownloadQueue(kinds_by_rank(rules.kinds), rng)
@@ -147,7 +148,12 @@ class Transfer:
             catalog=rules.catalog,
             wall=wall,
             is_active=self.is_active,
-            is_urgent=lambda record: is_requested(record) or demand.priority_of(record) == "critical",
+            # The rest of a thin copy takes no turn from the next checkpoint: its priority decides.
+            is_urgent=lambda record: (
+                is_requested(record)
+                or demand.priority_of(record) == "critical"
+                or demand.has_thin_copy(record)
+            ),
         )
         self.backlog = backlog = DownloadBacklog(
             settings=settings,
@@ -454,6 +460,8 @@ class Transfer:
 
     def is_active(self, record: Record) -> bool:
         """Return whether this version is queued, or has a slot and is not reported as stalled."""
+        if self._demand.has_thin_copy(record):
+            return False  # It has arrived, as far as readers here are concerned.
         pull = self._slots.by_key.get(record.key)
         if pull is None:
             return self.backlog.queue.get(record.key) == record

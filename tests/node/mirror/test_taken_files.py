@@ -29,12 +29,17 @@ def reader(**rule: object) -> dict:
     return {"deliver": [MODELS | rule], "copies": 1}
 
 
-async def save(trainer: Machine, folder: str, sizes: dict[str, int] = SIZES) -> Path:
-    await until_quiet(20)  # The members have met.
+def write(trainer: Machine, folder: str, sizes: dict[str, int]) -> Path:
     top = trainer.work / "models" / folder
     for name, size in sizes.items():
         (top / name).parent.mkdir(parents=True, exist_ok=True)
         (top / name).write_bytes(b"w" + Random(folder + name).randbytes(size))
+    return top
+
+
+async def save(trainer: Machine, folder: str, sizes: dict[str, int] = SIZES) -> Path:
+    await until_quiet(20)  # The members have met.
+    top = write(trainer, folder, sizes)
     await until_quiet(20)
     return top
 
@@ -260,8 +265,8 @@ async def test_part_is_recognised_after_the_data_folder_is_lost(start, a, b, c) 
 @on(a=TRAINER, b=WORKER | {"copies": 0})
 async def test_thin_copy_comes_from_the_bucket(start, a, b) -> None:
     await add_bucket(start, a)
-    await add_bucket(start, b)
     await b.stop()
+    b.settings["bucket"] = a.settings["bucket"]
     await save(a, "checkpoint-1")
     await trio.sleep(120)
     await a.stop()
@@ -278,3 +283,17 @@ async def test_only_writer_of_the_bucket_completes_its_thin_copy(start, a, b, c)
     await trio.sleep(200)
     assert holders(b) == {"checkpoint-1/": ("(bucket)", "a", "b", "c")}
     assert not problems(b)
+
+
+@on(a=TRAINER, b=WORKER | {"bandwidth": {"receive_bytes_per_second": MIB // 2}})
+async def test_backup_copies_do_not_hold_up_the_weights(start, a, b) -> None:
+    """The link carries the weights of each save, but not its optimizer state."""
+    await until_quiet(20)
+    lags = []
+    for step in range(1, 13):
+        write(a, f"checkpoint-{step}", SIZES | {"optimizer.pt": 24 * MIB})
+        shutil.rmtree(a.work / f"models/checkpoint-{step - 3}", ignore_errors=True)
+        await trio.sleep(15)
+        steps = (int(folder.name.partition("-")[2]) for folder in b.work.glob("models/checkpoint-*"))
+        lags.append(step - max(steps, default=0))
+    assert max(lags) <= 1, str(lags)

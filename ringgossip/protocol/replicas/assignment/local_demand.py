@@ -154,14 +154,15 @@ class LocalDemand:
 
     def skipping(self, record: Record) -> Skipping | None:
         """Return the files that the next download of a version leaves out."""
-        return None if self._has_all_taken_files(record) else self._rules.skipping(record)
+        return None if self.has_thin_copy(record) else self._rules.skipping(record)
 
-    def _has_all_taken_files(self, record: Record) -> bool:
+    def has_thin_copy(self, record: Record) -> bool:
+        """Return whether we hold a thin copy of a version, with all files that our rules take."""
         return self._gaps_of(record) is not None and not self.lacks_taken_files(record)
 
     def is_for_others(self, record: Record) -> bool:
         """Return whether a download is of a backup copy, or only completes a thin copy to make it one."""
-        if self._has_all_taken_files(record):
+        if self.has_thin_copy(record):
             return not self._is_whole_requested_by_user(record)
         return self.is_backup_copy(record)
 

@@ -87,6 +87,8 @@ class ExpiredDownloads:
             return False  # A bundle has only a model's sidecars.
         if not self._last_checkpoints.is_last_of_series(record):
             return False
+        if self._transfer.has_thin_copy(record):
+            return False  # Only the files that we skip are still to arrive.
         if self._transfer.turns.has_turn(record):
             return self._transfer.is_active(record)  # It may wait for a slot, behind other files of its save.
         return self._transfer.is_progressing(record, now)
