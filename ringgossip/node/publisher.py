@@ -31,14 +31,13 @@ from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
-from ringgossip.folders.sharing.checkpoint_folders import is_one_version
 from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, TruncatedSave, Unfinished
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.pointer_texts import with_named_path
-from ringgossip.node.sharing.selection import excluded_inside, shared_names
+from ringgossip.node.sharing.selection import excluded_inside, is_one_version, shared_names
 from ringgossip.node.truncated_models import Expectation, check_save
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack

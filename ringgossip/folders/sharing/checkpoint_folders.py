@@ -1,4 +1,4 @@
-"""Decide which subfolders of a shared folder are published as a whole, and which of those are unfinished.
+"""Decide which of the subfolders that are published as a whole are unfinished.
 
 A trainer saves several files into `checkpoint-100/`. Readers need all of them, so the folder is published as
 one version. But a folder that has stopped changing need not be whole: the trainer may have died while it
@@ -20,7 +20,6 @@ from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA
 from ringgossip.content.order import numbers
 from ringgossip.content.parts import lacks_parts, parts_of
 from ringgossip.content.record import Record
-from ringgossip.filters import fits
 from ringgossip.folders.sharing.settling import Seen, Settling
 
 PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of its files"
@@ -42,20 +41,6 @@ class ScannedFolder(NamedTuple):
     # The files that its last change gave a new mtime, each with whether its times suggest a `touch`.
     new_mtimes: Mapping[str, bool] = {}
     excluded: Mapping[str, Signature] = {}  # the files that `exclude:` leaves out
-
-
-def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
-    """Return whether a subfolder is published as a whole, unless it is excluded.
-
-    The setting `folders` is True (all matching subfolders), a list of globs, False (none), or unset. If it is
-    unset, only a mirror of models `has_folders`: those that are named like a checkpoint, or that look like
-    one to `has_signs`.
-    """
-    if share.folders:
-        return share.selects_folder(path)
-    # With `match: "*.pt"`, the user asks for single files. The glob must fit the folder, or all files in it.
-    is_selected = share.has_folders and (fits(path, share.match) or fits(f"{path}/*", share.match))
-    return is_selected and (last_file(path) is not None or has_signs())
 
 
 def is_misjudged(name: str, folder: ScannedFolder, settling: Settling) -> bool:

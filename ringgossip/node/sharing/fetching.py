@@ -27,10 +27,9 @@ from ringgossip.content.checkpoints import ORBAX_FILE
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import OperationFailed
-from ringgossip.folders.sharing.checkpoint_folders import is_one_version
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing.rsync import Remote, Rsync, Tree, parse_listing
-from ringgossip.node.sharing.selection import RESERVED, selection_of
+from ringgossip.node.sharing.selection import RESERVED, is_one_version, selection_of
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.storage.files.disk import exchange
 from ringgossip.storage.files.folders import remove_all

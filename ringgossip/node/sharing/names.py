@@ -19,14 +19,13 @@ from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.sharing.checkpoint_folders import is_one_version
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import PublishedFile, Settling
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.preexisting_files import undated
-from ringgossip.node.sharing.selection import selection_of
+from ringgossip.node.sharing.selection import is_one_version, selection_of
 from ringgossip.storage.files.folders import folder_signature
 from ringgossip.storage.published.sources import is_missing
 

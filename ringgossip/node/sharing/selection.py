@@ -6,15 +6,23 @@ without, like a temporary name, applies to a name at any depth. Scans do not ent
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from fnmatch import translate
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
-from ringgossip.filters import NOTHING_EXCLUDED, Exclusions, Globs, InnerExclusions, globs_of, is_excluded
+from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY, last_file
+from ringgossip.filters import (
+    NOTHING_EXCLUDED,
+    Exclusions,
+    Globs,
+    InnerExclusions,
+    fits,
+    globs_of,
+    is_excluded,
+)
 from ringgossip.storage.files.secret_files import CredentialNames
 
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
@@ -89,6 +97,20 @@ def selection_of(share: ShareFolder) -> Selection:
 @lru_cache(maxsize=256)  # Each scan needs them, and compiling takes longer than scanning a small folder.
 def _compiled(match: Globs, exclude: tuple[str, ...], top: str) -> Selection:
     return Selection(match, exclude, top)
+
+
+def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
+    """Return whether a subfolder is published as a whole, unless it is excluded.
+
+    The setting `folders` is True (all matching subfolders), a list of globs, False (none), or unset. If it is
+    unset, only a mirror of models `has_folders`: those that are named like a checkpoint, or that look like
+    one to `has_signs`.
+    """
+    if share.folders:
+        return share.selects_folder(path)
+    # With `match: "*.pt"`, the user asks for single files. The glob must fit the folder, or all files in it.
+    is_selected = share.has_folders and (fits(path, share.match) or fits(f"{path}/*", share.match))
+    return is_selected and (last_file(path) is not None or has_signs())
 
 
 def excluded_inside(share: ShareFolder, folder: Path) -> InnerExclusions:

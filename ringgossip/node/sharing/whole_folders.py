@@ -23,11 +23,11 @@ from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.errors import ArtifactRefused
 from ringgossip.filters import is_excluded
-from ringgossip.folders.sharing.checkpoint_folders import ScannedFolder, is_one_version
+from ringgossip.folders.sharing.checkpoint_folders import ScannedFolder
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.file_formats import DATABASES, has_checkpoint_format
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
-from ringgossip.node.sharing.selection import excluded_inside, leads_to_excluded
+from ringgossip.node.sharing.selection import excluded_inside, is_one_version, leads_to_excluded
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.node.sharing.touches import was_touched
 from ringgossip.storage.files.folders import combine_signatures, excluded_files, list_source, scan

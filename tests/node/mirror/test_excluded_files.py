@@ -1,5 +1,7 @@
 """`exclude:` inside checkpoint folders, on real peers."""
 
+import os
+
 import pytest
 import trio
 
@@ -76,6 +78,22 @@ async def test_published_folder_keeps_its_version_when_a_pattern_is_added(run: R
     assert files(run) == paths(1, names=ALL) | paths(2)
     assert not run.problem("not_published")
     assert (await run.a.peer.drain()).complete
+
+
+@on_peers(share=mirror(PATTERN))
+async def test_drain_names_the_excluded_file(run: Run) -> None:
+    await save(run, 1)
+    result = await run.a.peer.drain()
+    assert result.complete
+    assert str(run.folder / "checkpoint-1/optimizer.pt") in result.not_covered
+
+
+@on_peers(share=mirror(PATTERN))
+async def test_publish_command_leaves_the_file_out_too(run: Run) -> None:
+    await run.save("checkpoint-1/model.bin", "checkpoint-1/optimizer.pt", rest=0)
+    await run.a.peer.publish("models", run.folder / "checkpoint-1")
+    found = await run.b.peer.wait_for("models", "checkpoint-1")
+    assert os.listdir(found.path) == ["model.bin"]
 
 
 @on_peers(share=mirror(PATTERN))

@@ -60,6 +60,9 @@ class Someone:
         )
         self.machine = RelayedReceipts(context, lambda peer: SIGNERS[NAMES[peer]].certificate)
 
+    def is_thin(self, record) -> bool:
+        return False
+
     @property
     def by_origin(self):
         origins = dict.fromkeys(record.origin for record in self.holds)
