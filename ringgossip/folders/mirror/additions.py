@@ -5,7 +5,7 @@ A trainer saves `checkpoint-2/` and then `checkpoint-4/`. An evaluator then writ
 the time of the save that first added it. After a restart, the published records give these times.
 """
 
-from collections.abc import Collection
+from collections import Counter
 from typing import Final
 
 from ringgossip.content.order import folders_above, pattern_of, position
@@ -15,14 +15,32 @@ from ringgossip.content.series import series_of
 _NEW_FOLDER_MS: Final = 60_000  # milliseconds for which a folder is new
 
 
+class _FirstTimes:
+    """When each group of names got its first one. A group is forgotten with its last name."""
+
+    def __init__(self) -> None:
+        self.first: dict[str, int] = {}
+        self._sizes = Counter[str]()
+
+    def add(self, group: str, at: int) -> None:
+        self.first[group] = min(at, self.first.get(group, at))
+        self._sizes[group] += 1
+
+    def remove(self, group: str) -> None:
+        self._sizes[group] -= 1
+        if not self._sizes[group]:
+            del self._sizes[group], self.first[group]
+
+
 class Additions:
     """The names that one mirrored folder has, or has had and still lists."""
 
     def __init__(self) -> None:
         self.times: dict[str, int] = {}  # in Unix milliseconds, the same for all files of a save
-        self.series_times: dict[str, int] = {}  # when each series got its first name
-        self._folders: dict[str, int] = {}  # when each folder got its first file
-        self._patterns: set[tuple[str, str]] = set()  # (folder, pattern of a file in it)
+        self.by_pattern: dict[str, dict[str, None]] = {}
+        self._folders = _FirstTimes()
+        self._series = _FirstTimes()
+        self._patterns = Counter[tuple[str, str]]()  # (folder, pattern of a file in it)
 
     def note(self, record: Record) -> None:
         """Record when a published name was added, unless that is known already.
@@ -40,26 +58,38 @@ class Additions:
             at = record.attrs.published_at
         else:
             at, *_tie_breakers = position(record)
+        self._series.add(series_of(record.name), at)
+
         # `step-5/optimizer.pt` follows within a minute of `step-5/model.pt`, which created the folder: both
         # are one save. But `run/step-6.pt` repeats the pattern of `run/step-5.pt`, so it is the next save.
         parent, _ = folder_and_pattern = _pattern_in_folder(record.name)
         is_new_pattern = folder_and_pattern not in self._patterns
-        if is_new_pattern and 0 < at - self._folders.get(parent, at) < _NEW_FOLDER_MS:
-            at = self._folders[parent]
+        if is_new_pattern and 0 < at - self._folders.first.get(parent, at) < _NEW_FOLDER_MS:
+            at = self._folders.first[parent]
         self.times[record.name] = at
-        series = series_of(record.name)
-        self.series_times[series] = min(at, self.series_times.get(series, at))
-        self._patterns.add(folder_and_pattern)
+        self.by_pattern.setdefault(pattern_of(record.name), {})[record.name] = None
+        self._patterns[folder_and_pattern] += 1
         for folder in folders_above(record.name):
-            self._folders[folder] = min(at, self._folders.get(folder, at))
+            self._folders.add(folder, at)
 
-    def keep_only(self, names: Collection[str]) -> None:
-        """Forget all other names, and the folders and series that had only those."""
-        self.times = {name: at for name, at in self.times.items() if name in names}
-        self.series_times = {series: self.series_times[series] for series in map(series_of, self.times)}
-        self._patterns = set(map(_pattern_in_folder, self.times))
-        folders = {folder for name in names for folder in folders_above(name)}
-        self._folders = {folder: at for folder, at in self._folders.items() if folder in folders}
+    def forget(self, name: str) -> None:
+        """Forget a name, and the folders and series that had only that."""
+        if self.times.pop(name, None) is None:
+            return
+        _, pattern = folder_and_pattern = _pattern_in_folder(name)
+        del self.by_pattern[pattern][name]
+        if not self.by_pattern[pattern]:
+            del self.by_pattern[pattern]
+        self._patterns[folder_and_pattern] -= 1
+        if not self._patterns[folder_and_pattern]:
+            del self._patterns[folder_and_pattern]
+        self._series.remove(series_of(name))
+        for folder in folders_above(name):
+            self._folders.remove(folder)
+
+    def series_began_at(self, name: str) -> int:
+        """Return when the first name of this one's series was added."""
+        return self._series.first[series_of(name)]
 
     def home_of(self, name: str) -> str:
         """Return the deepest folder above a name that existed before its save, with its slash; else "".
@@ -68,7 +98,9 @@ class Additions:
         `seed1/`: it may replace `seed1/step-4/model.pt`, but nothing in `seed2/`.
         """
         older = (
-            folder for folder in reversed(folders_above(name)) if self._folders[folder] < self.times[name]
+            folder
+            for folder in reversed(folders_above(name))
+            if self._folders.first[folder] < self.times[name]
         )
         return next(older, "")
 

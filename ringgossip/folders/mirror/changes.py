@@ -35,21 +35,29 @@ class FileChanges:
         self._settle = settling.share.settle_seconds
         self.states: dict[str, Signature] = {}  # as of the last scan
         self.histories: dict[str, ChangeHistory] = {}
+        self.logs: set[str] = set()
         self.was_open: Collection[str] = ()  # for writing, in the scan before the last
         self._is_open: Collection[str] = ()
         self._closed_patterns: dict[str, None] = {}  # of the files that were published without a writer
 
-    def scanned(self, now: float) -> Difference:
-        """Compare the scan that `Settling` has just processed with the last, and update the histories."""
+    def scanned(self, now: float, examined: Iterable[str] | None = None) -> Difference:
+        """Compare the scan that `Settling` has just processed with the last, and update the histories.
+
+        A partial scan has `examined` only some names, and the others are unchanged.
+        """
         seen = self._settling.seen
-        before, self.states = self.states, {name: file.signature for name, file in seen.items()}
+        names = dict.fromkeys([*seen, *self.states] if examined is None else examined)
+        before = {name: self.states.pop(name) for name in names if name in self.states}
+        states = {name: seen[name].signature for name in names if name in seen}
+        self.states |= states
         self.was_open, self._is_open = self._is_open, self._findings.being_written
-        changed = [name for name, state in self.states.items() if not _is_same(before.get(name), state)]
+        changed = [name for name, state in states.items() if not _is_same(before.get(name), state)]
         for name in changed:
             history = self.histories.setdefault(name, ChangeHistory(self.states[name], now))
             if name in before:
                 was_closed = name not in self.was_open
                 history.changed(before[name], self.states[name], now, self._settle, was_closed=was_closed)
+        self.logs = {name for name in self.logs if name in seen and self.histories[name].is_log}
         return Difference(
             changed=changed,
             preexisting=[name for name in changed if name not in before and seen[name].preexisting],
@@ -71,16 +79,16 @@ class FileChanges:
                 # `step-6.bin` is a checkpoint whose writer has paused.
                 is_open = name in self._findings.being_written and not self._was_closed_before(name)
                 history.is_log = history.looks_like_a_log(seen.signature, now, share, is_open=is_open)
+            if history.is_log:
+                self.logs.add(name)
+            else:
+                self.logs.discard(name)
 
     def note_sent_closed(self, name: str) -> None:
         """Note that a file was published without a writer, so the program closes such files."""
         put_newest(self._closed_patterns, pattern_of(name), None, MAX_PATTERNS)
 
     # --- queries ----------------------------------------------------------------------------------
-
-    @property
-    def logs(self) -> set[str]:
-        return {name for name, history in self.histories.items() if history.is_log}
 
     def goes_alone(self, name: str) -> bool:
         """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""

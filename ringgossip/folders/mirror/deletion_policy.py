@@ -17,6 +17,7 @@ from functools import partial
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import pattern_of
+from ringgossip.content.parts import is_text
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
 from ringgossip.content.series import series_of
@@ -42,18 +43,30 @@ class DeletionPolicy:
         self._absences = absences
         self._additions = Additions()
         self._current_save: Save | None = None
+        self._unpublished: dict[str, None] = {}  # names in the folder that `_additions` still lacks
+        self._past_deletions: set[str] = set()  # names that it may have to forget
 
-    def scanned(self, settling: Settling, missing: Collection[str], save: Save | None) -> None:
+    def scanned(
+        self, settling: Settling, found: Iterable[str], missing: Collection[str], save: Save | None
+    ) -> None:
         """Note the current save, and when each file was added, including the just deleted `missing` ones."""
         self._current_save = save
         for deletion in filter(None, map(self._absences.deleted.get, missing)):
             self._additions.note(deletion.record)
-        for name in settling.seen:
-            is_new = name not in self._additions.times
-            if is_new and (record := self._record_on_disk(settling, name)) is not None:
+        unpublished: dict[str, None] = {}
+        for name in (*self._unpublished, *found):
+            if name in self._additions.times or name not in settling.seen:
+                continue
+            if (record := self._record_on_disk(settling, name)) is not None:
                 self._additions.note(record)
-        if len(self._additions.times) > len(settling.seen) + len(self._absences.deleted):
-            self._additions.keep_only({*settling.seen, *self._absences.deleted})
+            else:
+                unpublished[name] = None
+        self._unpublished = unpublished
+        self._past_deletions.update(missing)
+        for name in [name for name in self._past_deletions if name not in self._absences.deleted]:
+            self._past_deletions.remove(name)
+            if name not in settling.seen:
+                self._additions.forget(name)
 
     # --- whether deleted files are replaced -------------------------------------------------------
 
@@ -68,10 +81,11 @@ class DeletionPolicy:
 
     def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Replacement]:
         """Group the deleted records, and yield a verdict for each group."""
-        present = filter(None, (self._record_on_disk(settling, name) for name in settling.seen))
+        related = self._related(deleted)
+        present = filter(None, (self._record_on_disk(settling, name) for name in related))
         files = {record.name: self._file(record) for record in (*present, *deleted)}
         is_data = self._share.kind != "models"
-        successors = Successors(files.values(), is_data=is_data)
+        successors = Successors(files.values(), partial(self._records_in, settling), is_data=is_data)
 
         # A folder that changed while the peer was down may be from a backup, and so older than what it lacks.
         # For such deletions, the files that were there at startup (`preexisting`) are no successors.
@@ -81,14 +95,14 @@ class DeletionPolicy:
             for name, file in files.items()
             if name not in settling.seen or not settling.seen[name].preexisting
         )
-        since_start = Successors(saved if was_down else (), is_data=is_data)
+        since_start = Successors(saved if was_down else (), lambda folder: (), is_data=is_data)
         # By author, the save that added them, and the save that deleted them. `moment` is 0, except in a
         # folder that is never quiet: that has one endless save, so the time of deletion separates groups.
         groups: dict[tuple[str, int, Save | None, float], list[File]] = {}
         for record in deleted:
             file, deletion = files[record.name], self._absences.deleted[record.name]
             groups.setdefault((record.origin, file.added_at, deletion.save, deletion.moment), []).append(file)
-        latest = self._latest_by_series(settling)
+        latest = self._latest_by_series(settling, related)
         for (_author, _added_at, save, _moment), gone in groups.items():
             verdict = (since_start if save is None else successors).later_in_series(gone)
             deletion = self._absences.deleted[gone[0].record.name]
@@ -109,6 +123,20 @@ class DeletionPolicy:
             if not may_be_saving and (earlier := successors.earlier_in_series(gone)):
                 verdict = self._replaced_by(verdict, earlier)._replace(is_earlier=True)
             yield verdict
+
+    def _related(self, deleted: list[Record]) -> list[str]:
+        """Return the names that may stand in for deleted ones. The folder may have 200,000 others."""
+        names = dict(self._unpublished)
+        for pattern in dict.fromkeys(pattern_of(record.name) for record in deleted):
+            names |= self._additions.by_pattern.get(pattern, {})
+        saves = (self._absences.deleted[record.name].save for record in deleted)
+        for save in filter(None, dict.fromkeys([*saves, self._current_save])):
+            names |= dict.fromkeys(save.files)
+        return list(names)
+
+    def _records_in(self, settling: Settling, folder: str) -> Iterator[Record]:
+        names = (name for name in settling.seen if name.startswith(folder) and not is_text(name))
+        return filter(None, (self._record_on_disk(settling, name) for name in names))
 
     def _new_saves(self, settling: Settling, deletion: Deletion, files: dict[str, File]) -> Iterator[NewSave]:
         """Yield the save that deleted a file, and the latest one, if they are whole and published."""
@@ -134,10 +162,10 @@ class DeletionPolicy:
         state = ReplacementState.REPLACED if is_copied else ReplacementState.SUCCESSOR_UNSENT
         return Replacement(verdict.records, state, successors)
 
-    def _latest_by_series(self, settling: Settling) -> dict[str, float]:
+    def _latest_by_series(self, settling: Settling, names: Iterable[str]) -> dict[str, float]:
         """Return when each series in the folder last got a name. An unpublished one is later than all."""
         latest: dict[str, float] = {}
-        for name in settling.seen:
+        for name in filter(settling.seen.__contains__, names):
             added_at = math.inf if settling.why_withheld(name) else self._additions.times.get(name, math.inf)
             latest[series_of(name)] = max(added_at, latest.get(series_of(name), 0))
         return latest
@@ -149,7 +177,7 @@ class DeletionPolicy:
             record=record,
             added_at=self._additions.times[record.name],
             home=self._additions.home_of(record.name),
-            series_began_at=self._additions.series_times[series_of(record.name)],
+            series_began_at=self._additions.series_began_at(record.name),
             is_deleted=record.name in self._absences.deleted,
             is_copied=self.is_copied(record),
         )
@@ -176,7 +204,7 @@ class DeletionPolicy:
         last = [verdict.records for verdict in verdicts if verdict.state is ReplacementState.NO_SUCCESSOR]
         if not last:
             return []
-        latest = self._latest_by_series(settling)
+        latest = self._latest_by_series(settling, self._related([old for records in last for old in records]))
         return [
             record
             for records in last

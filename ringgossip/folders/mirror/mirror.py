@@ -23,7 +23,7 @@ our copy is idle. `MirrorReport.hold` decides nothing: it only notes for `status
 """
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
@@ -41,7 +41,9 @@ from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.tombstones import Replaced, tombstone_attrs
 from ringgossip.protocol.peer import PeerCore
 
-_NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
+# These pace the passes over a large folder.
+_KNOWN_PER_SECOND: Final = 50_000
+_DELETED_PER_SECOND: Final = 1000
 _BATCH: Final = 1000  # records signed per pass
 
 
@@ -84,21 +86,27 @@ class Mirror:
         now: float,
         free: float = math.inf,
         save: Save | None = None,
+        found: Iterable[str] | None = None,
     ) -> Decisions:
         """Process one scan, and return the names to end and the copies to release.
 
         `missing` are the names that were deleted since the last scan, `free` is the free space of the disk in
-        bytes, and `save` is what the program is writing. Deletions are always recorded, but a large folder is
-        judged less often than it is scanned; in between, the result is empty.
+        bytes, and `save` is what the program is writing. `found` are the files that the scan has examined, by
+        default all. Deletions are always recorded, but thousands are judged less often than the folder is
+        scanned; in between, the result is empty.
         """
         if missing:
             self.absences.note_deletions(missing, save or Save(), now)
         if self._share.mirror:
             # Note which save has added each file. That decides later which can succeed which.
-            self._policy.scanned(settling, missing, save)
+            self._policy.scanned(settling, settling.seen if found is None else found, missing, save)
         if now < self._due:
             return Decisions(ends=[], releases=[])
-        self._due = now + (len(self.absences.known) + len(self.absences.deleted)) / _NAMES_PER_SECOND
+        self._due = (
+            now
+            + len(self.absences.known) / _KNOWN_PER_SECOND
+            + len(self.absences.deleted) / _DELETED_PER_SECOND
+        )
         self._report.begin_pass(settling)
         self.last_good = []
         self.stranded = []

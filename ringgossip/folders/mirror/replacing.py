@@ -16,7 +16,7 @@ together, and any new save will do.
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum, auto
 from heapq import merge
 from posixpath import splitext
@@ -154,10 +154,13 @@ class _Index:
 class Successors:
     """The files of one mirror, as successors of those that were deleted."""
 
-    def __init__(self, files: Iterable[File], *, is_data: bool) -> None:
+    def __init__(
+        self, files: Iterable[File], records_in: Callable[[str], Iterable[Record]], *, is_data: bool
+    ) -> None:
+        """`files` has the deleted ones and all like them. `records_in` yields all files below a folder."""
+        self._records_in = records_in
         self._is_data = is_data
         ordered = sorted(files, key=_added_at)
-        self._in_folder = [file for file in ordered if not file.is_deleted]
         deleted = (file.record for file in ordered if file.is_deleted)
         self._deleted_weights = list(filter(_may_be_weights, deleted))
         records = [file.record for file in ordered]
@@ -166,7 +169,9 @@ class Successors:
         )
         self._lengths = Counter(self._series.values())
         self._all = _Index(ordered, self._series, is_data=is_data)
-        self._present = _Index(self._in_folder, self._series, is_data=is_data)
+        self._present = _Index(
+            (file for file in ordered if not file.is_deleted), self._series, is_data=is_data
+        )
         self._copied = _Index((file for file in ordered if file.is_copied), self._series, is_data=is_data)
 
     def later_in_series(self, gone: list[File]) -> Replacement:
@@ -246,7 +251,7 @@ class Successors:
         """Return whether the deletion left no checkpoint in the innermost folder that has both files."""
         above_both = [folder for folder in folders_above(old.name) if new.name.startswith(folder)]
         folder = "".join(above_both[-1:])
-        beside = (file.record for file in self._in_folder if file.record.name.startswith(folder))
+        beside = self._records_in(folder)
         return not any(
             other.attrs.published_at < deleted_at and _is_like_weights(other, old) for other in beside
         )

@@ -67,13 +67,13 @@ class Saves:
         """Name -> reason, for the files of a save that cannot be sent yet."""
         return self._schedule.waiting
 
-    def scanned(self, ready: list[str], now: float) -> list[SaveBatch]:
+    def scanned(self, ready: list[str], now: float, examined: Iterable[str] | None = None) -> list[SaveBatch]:
         """Process one scan, and return the batches to publish now.
 
         `ready` are the files that `Settling` considers finished, each on its own. One that is part of a save
-        is sent with that save instead, which may be sooner or later.
+        is sent with that save instead, which may be sooner or later. See `FileChanges` for `examined`.
         """
-        self._observe(now)
+        self._observe(now, examined)
         # Publishing takes time. The last save that we handed out is published once none of it is unsent.
         if self._unsent.saves.keys().isdisjoint(self._schedule.last_sent.sent):
             self.last_published = self._schedule.last_sent
@@ -81,11 +81,11 @@ class Saves:
         self.held = self._holds.reasons(now)
         return self._schedule.take(ready, now)
 
-    def _observe(self, now: float) -> None:
+    def _observe(self, now: float, examined: Iterable[str] | None) -> None:
         """Classify the changes of the last scan, and assign each written file to a save."""
         changes, scanner = self._changes, self._settling.scanner
         # `gone` maps each deleted name to its `ChangeHistory`, which shows for example that it was restless.
-        changed, preexisting, gone = changes.scanned(now)
+        changed, preexisting, gone = changes.scanned(now, examined)
         # We did not see the files from before the start being written, so they are grouped by their mtimes.
         self._earlier.reconstruct(preexisting)
         changed = [name for name in changed if not self._settling.seen[name].preexisting]

@@ -7,7 +7,7 @@ are newer than that file. Old and new shards would then load together without an
 `records.counting(name)` is the latest published version by any author, or None.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from posixpath import dirname, join
 
 from ringgossip._base.signature import Signature
@@ -18,16 +18,33 @@ from ringgossip.folders.sharing.settling import Seen
 
 
 def truncated_shards(
-    found: Mapping[str, Signature], seen: Mapping[str, Seen], records: ShareRecords
+    examined: Mapping[str, Signature],
+    gone: Collection[str] | None,
+    seen: Mapping[str, Seen],
+    records: ShareRecords,
 ) -> dict[str, str]:
-    """Return name -> reason for the shards that were written again without the rest of their save."""
+    """Return name -> reason for the shards that were written again without the rest of their save.
+
+    `gone` is set if the scan was partial, so that the other files are as they were `seen`.
+    """
     # `done` is the state in which a file was last published or refused.
-    changed = (name for name in found if name not in seen or seen[name].done != found[name])
+    changed = [name for name in examined if name not in seen or seen[name].done != examined[name]]
+    found = examined
+    if gone is not None:
+        related = {other for name in changed for other in _related(name)}.difference(examined, gone)
+        found = {**examined, **{name: seen[name].signature for name in related if name in seen}}
     reasons = {
         name: _why_by_index(name, found, records) or _why_by_metadata(name, found, records)
         for name in changed
     }
     return {name: why for name, why in reasons.items() if why}
+
+
+def _related(shard: str) -> list[str]:
+    """Return the files by which a shard is judged."""
+    if (index := index_of(shard)) is not None:
+        return [index, *shard_names(index, shard_count(shard))]
+    return [join(dirname(shard), METADATA)] if shard.endswith(".distcp") else []
 
 
 def _why_by_index(shard: str, found: Mapping[str, Signature], records: ShareRecords) -> str:

@@ -117,9 +117,9 @@ class FolderTree:
     def has_all_events(self) -> bool:
         return self.has_events("") and not self._remote and self._events.watch_count >= len(self._folders)
 
-    def walk(self) -> Iterator[str]:
-        """Yield all paths, each folder before its children. The listing may change meanwhile."""
-        pending = [""]
+    def walk(self, top: str = "") -> Iterator[str]:
+        """Yield all paths from `top` on, each folder before its children. They may change meanwhile."""
+        pending = [top]
         while pending:
             yield (path := pending.pop())
             if (folder := self._folders.get(path)) is not None:

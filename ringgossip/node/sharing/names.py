@@ -152,7 +152,12 @@ class SharedNames:
             nursery.start_soon(withdraw_renamed, self._publisher, key, new)
 
     async def follow_deletions(
-        self, settling: Settling, absent: list[str], workers: Workers, saves: Saves | None
+        self,
+        settling: Settling,
+        absent: list[str],
+        workers: Workers,
+        saves: Saves | None,
+        found: Iterable[str],
     ) -> None:
         """Check which of the names that a scan lacks are deleted, and carry out what the mirror decides."""
         engine = self._engine
@@ -162,7 +167,7 @@ class SharedNames:
             missing, free = await workers.call(partial(_missing_and_free, settling.share.folder, absent))
         now = trio.current_time()
         decisions = self.mirror.scanned(
-            settling, missing, now, free, None if saves is None else saves.current
+            settling, missing, now, free, None if saves is None else saves.current, found
         )
         with engine.together():
             for record, tombstone in decisions.ends:

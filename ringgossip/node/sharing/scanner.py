@@ -76,35 +76,54 @@ class Scanner(ScanFindings):
         odd = self.odd if self._live else None
         scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, odd)
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
+        return self._finish(found, skipped, known), skipped
+
+    def _finish(
+        self, found: dict[str, Signature], skipped: dict[str, str], known: Mapping[str, Seen]
+    ) -> dict[str, Signature]:
+        """Add the whole folders to the files of a scan, and note the signs of their writers."""
         self._note_marks(found, known)
         for name in found.keys() & self.folders.links.keys():
             del self.folders.links[name]  # It is a file now.
-        found |= self.folders.finish(self.top, skipped, self.left_out)
+        if self._share.has_folders:
+            found |= self.folders.finish(self.top, skipped, self.left_out)
         self.still_saving = self.folders.still_saving
         self._note_touches(found, known)
         if self._share.sends_saves:
             self._note_unpublished(found, known)
-        return found, skipped
+        return found
 
     def examine(
         self, listing: FolderTree, names: Iterable[str], known: Mapping[str, Seen]
-    ) -> tuple[dict[str, Signature], dict[str, str]]:
-        """Like `scan`, for only these names of a kept listing. The skipped names are still all. Blocks."""
+    ) -> tuple[dict[str, Signature], dict[str, str], list[str]]:
+        """Like `scan`, for only these names of a kept listing; also return the known ones that are gone.
+
+        The skipped names are still all. Blocks.
+        """
         findings, selection = self._kept, self.selection
         self.top = findings.top = listing.top
         self.left_out = findings.left_out
         self.vanished = []
+        names = list(names)
+        paths = names
+        if self._share.has_folders:
+            paths, inside = self.folders.sort_out(listing, (name.removesuffix("/") for name in names))
+            names += [*paths, *inside, *self.folders.found]
+            for path in inside:
+                findings.forget(path)
         found = {}
-        for name in names:
+        for name in paths:
             findings.forget(name)
             is_relevant = selection.matches(name) or listing.is_link(name) or listing.error_of(name)
             if name and is_relevant and listing.is_open_to(selection, parent_of(name)):
                 signature = None if selection.ignores(name) else self._examine(listing, name)
                 if signature is not None and not name.endswith(self._share.sidecars):
                     found[name] = signature
-        self._note_marks(found, known)
-        self._note_touches(found, known)
-        return found, dict(findings.skipped)
+        skipped = dict(findings.skipped)
+        if self._share.has_folders:
+            self.left_out = dict(findings.left_out)  # `finish` edits it for this scan only.
+        found = self._finish(found, skipped, known)
+        return found, skipped, [name for name in dict.fromkeys(names) if name not in found and name in known]
 
     def _examine(self, listing: FolderTree, name: str) -> Signature | None:
         journals = (name + suffix for suffix in JOURNALS if listing.has_file(name + suffix))
@@ -187,7 +206,7 @@ class Scanner(ScanFindings):
         own = [name for name in changed if name not in self.deliveries]
         own.sort(key=lambda name: -self.modified(name, found[name]))
         # Closing a descriptor of a database would drop the locks of a connection in this process.
-        databases = {name for name in own if name.endswith(DATABASES)} | (found.keys() & self.databases)
+        databases = {name for name in own if name.endswith(DATABASES)} | (known.keys() & self.databases)
         unknown = (name for name in own[:_MAX_PROBED] if name not in databases)
         self.databases = databases | {name for name in unknown if is_database_file(self.top / name)}
         saved = [name for name in own if name not in self.databases]

@@ -1,7 +1,8 @@
 """The two ways in which a `share:` entry learns the state of its folder.
 
 Most entries judge each file by itself, so they examine only what has changed in a kept listing (`tree.py`).
-Mirrors, whole subfolders and pointers judge a file by the others, so each of their scans lists everything.
+Whole subfolders and pointers judge a file by the others, so each of their scans lists everything. So does a
+mirror while that is cheap, because it then needs no event to see that its folder is not quiet.
 """
 
 import math
@@ -25,6 +26,7 @@ from ringgossip.node.sharing.tree import Tree
 _MAX_SCAN_DUTY: Final = (
     0.1  # Scanning 100,000 files is slow, so spend at most this fraction of the time on it.
 )
+MANY_FILES: Final = 2000  # from which a mirror keeps a listing
 _MAX_RETRIED: Final = 32  # skipped files that each scan examines again, because the cause may lie elsewhere
 _MAX_FOLDERS_FOR_TOUCHES: Final = 32  # Each takes an inotify watch, and a system call in each scan.
 
@@ -33,6 +35,13 @@ def needs_whole_scans(share: ShareFolder, entries: Iterable[ShareFolder]) -> boo
     """Return whether an entry cannot use a kept listing. A pointer waits for all entries of its folder."""
     has_pointers = any(entry.after and entry.folder == share.folder for entry in entries)
     return share.mirror or share.has_folders or has_pointers
+
+
+def may_keep_listing(share: ShareFolder, entries: Iterable[ShareFolder]) -> bool:
+    """Return whether a mirror can change to a kept listing. That has only the files which `match` selects."""
+    has_pointers = any(entry.after and entry.folder == share.folder for entry in entries)
+    is_all_listed = not share.has_folders or (share.match == "*" and share.folders is not True)
+    return share.sends_saves and is_all_listed and not has_pointers
 
 
 def judges_touches(share: ShareFolder) -> bool:
@@ -51,6 +60,11 @@ class Scan:
     cooldown: float = 0.0  # seconds until the next scan may begin
     sweep: int = 0  # `Tree.sweeps_done`
 
+    @property
+    def examined(self) -> list[str] | None:
+        """The names that a partial scan has covered; None for a whole scan."""
+        return None if self.gone is None else [*self.found, *self.gone]
+
 
 class WholeScans:
     """Lists the whole folder each time. Events only cover the folders where the last saves were."""
@@ -62,11 +76,19 @@ class WholeScans:
         self._judges_touches = judges_touches(attempts.share)
         self._latest_folders: list[str] = []
         self._last_scan_seconds = math.inf
+        self._running = trio.CancelScope()
 
     def start(self, nursery: trio.Nursery) -> None:
         if self._attempts.share.finishes_early or self._judges_touches:
             self.events.open(self._attempts.share.folder)
-            nursery.start_soon(self.events.run)
+            nursery.start_soon(self._run_events)
+
+    async def _run_events(self) -> None:
+        with self._running:
+            await self.events.run()
+
+    def stop(self) -> None:
+        self._running.cancel()
 
     def demand_sweep(self) -> int:
         return 0  # Each scan is one.
@@ -131,6 +153,8 @@ class PartialScans:
         """With `is_first`, examine all files of the listing."""
         attempts = self._attempts
         names = list(attempts.settling.seen) if is_first else attempts.settling.to_examine()
+        if attempts.share.sends_saves:
+            names += attempts.settling.open_names()  # A save also depends on its files that are being read.
         names += attempts.stray_wals.names + attempts.scanner.vanished
         names += islice(self._skipped, None if self._retries_all else _MAX_RETRIED)
         self._retries_all = False
@@ -151,8 +175,8 @@ class PartialScans:
         names = self._subscription.take() | dict.fromkeys(undecided)
         if is_first:
             names |= dict.fromkeys(tree.listing.walk())
-        scan.found, scan.skipped = attempts.scanner.examine(tree.listing, names, attempts.settling.seen)
-        scan.gone = [name for name in names if name not in scan.found and name in attempts.settling.seen]
+        seen = attempts.settling.seen
+        scan.found, scan.skipped, scan.gone = attempts.scanner.examine(tree.listing, names, seen)
         if _follows_departures(attempts.share):
             self._departures.scanned(scan.found, names)
         return scan

@@ -34,7 +34,7 @@ from ringgossip.node.sharing.former_folders import DroppedFolders
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import ignored_by_all
-from ringgossip.node.sharing.scans import needs_whole_scans
+from ringgossip.node.sharing.scans import may_keep_listing, needs_whole_scans
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.tree import Tree
@@ -250,6 +250,9 @@ class Shares:
             sidecars=sidecars,
             others=self._entries.values(),
             tree=tree,
+            new_tree=partial(self._new_tree, share.folder, nursery)
+            if may_keep_listing(share, engine.config.share)
+            else None,
             renames=self._renames_of(share, nursery),
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
         )
@@ -271,11 +274,14 @@ class Shares:
     def _tree_of(self, folder: Path, thread: Workers, nursery: trio.Nursery) -> tuple[Tree, Workers]:
         """Return the tree of a folder and its thread, which is that of the folder's first entry."""
         if folder not in self._trees:
-            tree = Tree(folder, self._watches)
-            tree.events.open(folder)
-            nursery.start_soon(tree.events.run)
-            self._trees[folder] = tree, thread
+            self._trees[folder] = self._new_tree(folder, nursery), thread
         return self._trees[folder]
+
+    def _new_tree(self, folder: Path, nursery: trio.Nursery) -> Tree:
+        tree = Tree(folder, self._watches)
+        tree.events.open(folder)
+        nursery.start_soon(tree.events.run)
+        return tree
 
     async def _publish(
         self, readers: Workers, batch: Sequence[Publication], share: ShareFolder

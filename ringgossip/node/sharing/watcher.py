@@ -44,7 +44,7 @@ from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
-from ringgossip.node.sharing.scans import PartialScans, Scan, WholeScans, judges_touches
+from ringgossip.node.sharing.scans import MANY_FILES, PartialScans, Scan, WholeScans, judges_touches
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import (
     DUCKDB_WAL,
@@ -85,6 +85,7 @@ class SharedFolder:
         tree: Tree | None = None,
         copies: SharedCopies | None = None,
         renames: RenamedGames | None = None,
+        new_tree: Callable[[], Tree] | None = None,
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
@@ -93,7 +94,8 @@ class SharedFolder:
         startup. `publish_tiny` publishes tiny files, so that they never wait behind large ones. What
         `deliveries` put into the folder is not published, and `sidecars` is notified of each published file.
         The targets of `after:` are found by the `others` that share the same folder. With a `tree`, scans
-        are partial, and `workers` must be the one thread that all its entries use.
+        are partial, and `workers` must be the one thread that all its entries use. A mirror calls `new_tree`
+        once it has many files.
         """
         self.share = share
         self.scanner = Scanner(share, deliveries, sidecars)
@@ -142,14 +144,30 @@ class SharedFolder:
         self.renames = renames
         if renames is not None:
             renames.add_entry(self.settling)
-        self._scans.events.listeners.append(self._on_event)
+        self._new_tree = new_tree
         self._touches = Touches()
-        if judges_touches(share):
-            self._scans.events.add_touches(self._touches)
+        self._listen()
         self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
         self._has_new_save = False  # since the last scan began
         self._pause = trio.CancelScope()
         self._rested_at = -math.inf  # Until then, a save starts no scan.
+
+    def _listen(self) -> None:
+        self._scans.events.listeners.append(self._on_event)
+        if judges_touches(self.share):
+            self._scans.events.add_touches(self._touches)
+
+    def _keep_listing_if_large(self) -> bool:
+        """Change to partial scans if whole ones have become slow; return whether that happened."""
+        if self._new_tree is None or not isinstance(self._scans, WholeScans):
+            return False
+        in_folders = sum(len(folder.files) for folder in self.scanner.folders.found.values())
+        if len(self.settling.seen) + in_folders < MANY_FILES:
+            return False
+        self._scans.stop()
+        self._scans = PartialScans(self.attempts, self.departures, self._new_tree(), self._wake)
+        self._listen()
+        return True
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
@@ -170,7 +188,8 @@ class SharedFolder:
             follows_save, self._has_new_save = self._has_new_save, False
             self._scan_now = trio.Event()
             is_void, ended = self._ended() != ended, self._ended()
-            scan = await self._scan(is_first=is_first or is_void)
+            has_new_listing = self._keep_listing_if_large()
+            scan = await self._scan(is_first=is_first or is_void or has_new_listing)
             now = trio.current_time()
             if is_void:
                 is_first = True
@@ -219,10 +238,12 @@ class SharedFolder:
                 await self.renames.scanned(settling, found, gone, self._workers)
         backlog.take_back(found, scan.gone or ())
         absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
-        settling.unfinished = self._unfinished(found) | self._split_misjudged()
+        settling.unfinished = self._unfinished(scan) | self._split_misjudged()
         for name in self.scanner.still_saving:
             settling.restart_settle_time(name, now)
-        backlog.add(self._batches(settling.process_scan(found, now, gone=scan.gone, is_extra=is_extra), now))
+        backlog.add(
+            self._batches(scan, settling.process_scan(found, now, gone=scan.gone, is_extra=is_extra), now)
+        )
         return absent
 
     async def _follow_up(self, scan: Scan, absent: list[str], nursery: trio.Nursery) -> None:
@@ -241,7 +262,7 @@ class SharedFolder:
         )
         self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
         if self._names is not None and scan.error is None:
-            await self._names.follow_deletions(settling, absent, self._workers, self.saves)
+            await self._names.follow_deletions(settling, absent, self._workers, self.saves, scan.found)
 
     def _kept_here(self) -> dict[str, str]:
         """Return name -> reason for the secrets, and for the other files that are left out on purpose."""
@@ -308,6 +329,8 @@ class SharedFolder:
 
     def _is_idle(self) -> bool:
         """Return whether the next scan would have nothing to do, unless an event comes first."""
+        if self._names is not None and self._names.mirror.may_hold_space:
+            return False  # Deletions wait for timers and for copies.
         return bool(self._scans.idle_seconds()) and not (self._scan_now.is_set() or self.settling.needs_scans)
 
     async def _await_change(self) -> float:
@@ -354,18 +377,18 @@ class SharedFolder:
             return is_candidate(name)
         return name not in self.settling.logs and not name.endswith((*DATABASES, *JOURNAL_SUFFIXES))
 
-    def _batches(self, ready: list[str], now: float) -> list[SaveBatch]:
+    def _batches(self, scan: Scan, ready: list[str], now: float) -> list[SaveBatch]:
         if self.saves is None:
             return [SaveBatch([name]) for name in ready]
-        batches = self.saves.scanned(ready, now)
+        batches = self.saves.scanned(ready, now, scan.examined)
         self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
         return batches
 
-    def _unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
+    def _unfinished(self, scan: Scan) -> dict[str, str]:
         folders = self._completion.scanned(self.scanner.folders.found, self.settling.seen)
         if self._names is None or not self.share.mirrors_models:
             return folders
-        return folders | truncated_shards(found, self.settling.seen, self._names.records)
+        return folders | truncated_shards(scan.found, scan.gone, self.settling.seen, self._names.records)
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""

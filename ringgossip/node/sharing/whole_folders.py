@@ -7,7 +7,7 @@ mirror, a checkpoint need not settle once it has the files of another one, and i
 """
 
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -26,8 +26,9 @@ from ringgossip.filters import is_excluded
 from ringgossip.folders.sharing.checkpoint_folders import ScannedFolder
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.file_formats import DATABASES, has_checkpoint_format
+from ringgossip.node.sharing.listing import FolderTree
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
-from ringgossip.node.sharing.selection import excluded_inside, is_one_version, leads_to_excluded
+from ringgossip.node.sharing.selection import excluded_inside, is_one_version, leads_to_excluded, selection_of
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.node.sharing.touches import was_touched
 from ringgossip.storage.files.folders import combine_signatures, excluded_files, list_source, scan
@@ -47,6 +48,11 @@ class FoundFolders:
         self._share = share
         self._is_delivered = is_delivered
         self._taken: dict[str, int] = {}  # name -> mtime of its parent
+        # For partial scans: the real folders in `found`, those that need no reading, and the paths to check
+        # although no event names them, because they are symlinks or could not be read.
+        self._last_taken: dict[str, None] = {}
+        self._untouched: dict[str, ScannedFolder] = {}
+        self._to_retry: list[str] = []
         self._digests: dict[str, int] = {}  # name -> hash of its files' stats
         self._secrets: dict[str, dict[str, str]] = {}  # name -> the files left out of it, with the reasons
 
@@ -61,10 +67,42 @@ class FoundFolders:
                 self._taken[name] = changed
         return name in self._taken
 
+    def sort_out(self, listing: FolderTree, paths: Iterable[str]) -> tuple[list[str], list[str]]:
+        """Take the whole folders among the changed paths of a partial scan. Blocks.
+
+        Return the paths outside them, and those inside. The folders that no path touches stay as they are.
+        """
+        outside: list[str] = []
+        inside: list[str] = []
+        is_whole: dict[str, bool] = {}
+        pending = list(dict.fromkeys([*paths, *self._to_retry]))
+        for path in pending:
+            for name in (*folders_above(path), f"{path}/"):
+                if name not in is_whole:
+                    is_whole[name] = self._take_listed(listing, name)
+                    if is_whole[name] != (name in self._last_taken):
+                        pending += listing.walk(name[:-1])  # Its files were listed singly, or are now.
+                if is_whole[name]:
+                    inside.append(path)
+                    break
+            else:
+                outside.append(path)
+        self._untouched = {name: self.found[name] for name in self._last_taken if name not in is_whole}
+        return outside, inside
+
+    def _take_listed(self, listing: FolderTree, name: str) -> bool:
+        path = name[:-1]
+        if not path or not listing.is_open_to(selection_of(self._share), path):
+            return False
+        with suppress(OSError):
+            return self.take(listing.top, path, (listing.top / path).parent.stat().st_mtime_ns)
+        return False
+
     def split(self, name: str) -> None:
         """List the files of a taken folder singly from the next scan on."""
         self.in_pieces = {*self.in_pieces, name}
         self._digests.pop(name, None)
+        self._to_retry.append(name.removesuffix("/"))
 
     def _has_signs(self, name: str, real: Path) -> bool:
         return name in self.stay_whole or _has_format_marker(real)
@@ -76,7 +114,9 @@ class FoundFolders:
     def finish(self, top: Path, skipped: dict[str, str], left_out: dict[str, str]) -> dict[str, Signature]:
         """Return the signatures of the taken folders, and of the symlinks to them in `left_out`. Blocks."""
         self.still_saving = set()
-        found, taken, self._taken = dict[str, ScannedFolder](), self._taken, {}
+        found, self._untouched = self._untouched, {}
+        taken, self._taken = self._taken, {}
+        unread = []
         for name, changed in taken.items():
             try:
                 if why := check_artifact_name(name):
@@ -88,11 +128,16 @@ class FoundFolders:
             except (ArtifactRefused, PermissionError) as problem:
                 skipped[name] = str(problem)
             except OSError:  # It is being written or renamed; the next scan retries.
+                unread.append(name)
                 if name in self.found and not os.path.lexists(top / name):
                     # It went after the listing, which may lack its successor. A rotation shows both at once.
                     found[name] = self.found[name]
+        self._last_taken = dict.fromkeys(found)
+        folder_links = [name for name, why in left_out.items() if why == LINKED_FOLDER]
+        unread += (name for name in taken if name not in found)
+        self._to_retry = [*folder_links, *(name[:-1] for name in unread)]
         links = {}
-        for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
+        for link in folder_links:
             folder = self._behind_link(top, link, found)
             if signature := self._as_link(top, link, folder):
                 del left_out[link]

@@ -271,6 +271,7 @@ async def test_open_log_and_open_database_go_along(start, a, b):
 @pair
 async def test_commit_may_have_over_a_thousand_files(start, a, b):
     await commit(a, *map(str, range(1001)))
+    await b.peer.wait_for_all("models")
     assert len(shown(b)) == 1001
 
 

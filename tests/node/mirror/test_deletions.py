@@ -10,13 +10,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 LONG = 90  # seconds, after which no deletion is still undecided
 
 
-@on_peers()
-async def test_adapter_in_an_emptied_folder_replaces_the_model(run: Run) -> None:
-    await run.save("other/model.bin")
-    await run.save("final/model.bin", "final/config.json", size=10_000)
-    await run.save(delete="final", rest=LONG)
-    await run.save("final/adapter_model.bin", "final/adapter_config.json")
-    assert files(run) == {"other/model.bin", "final/adapter_model.bin", "final/adapter_config.json"}
+@pytest.mark.parametrize("pause", [0, LONG])
+def test_adapter_in_an_emptied_folder_replaces_the_model(tmp_path, pause):
+    @on_peers()
+    async def story(run: Run) -> None:
+        await run.save("other/model.bin")
+        await run.save("final/model.bin", "final/config.json", size=10_000)
+        await run.save(delete="final", rest=pause)
+        await run.save("final/adapter_model.bin", "final/adapter_config.json")
+        assert files(run) == {"other/model.bin", "final/adapter_model.bin", "final/adapter_config.json"}
+
+    story(tmp_path)
 
 
 @on_peers()

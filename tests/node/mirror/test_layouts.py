@@ -3,11 +3,13 @@
 import os
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from ringgossip.errors import OperationFailed
+from ringgossip.node.sharing.scanning import Findings
 from tests.helpers.mirrors.distributed_checkpoints import SHARDS, save_shards, sizes
 from tests.helpers.mirrors.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.helpers.virtual import virtual_time
@@ -343,3 +345,13 @@ def test_pointer_waits_until_a_scored_folder_shows_whether_it_matches(tmp_path, 
         assert tree(b) == [*taken, "models/latest"]
 
     story(tmp_path)
+
+
+@on_peers()
+async def test_large_mirror_examines_only_what_changes(run: Run) -> None:
+    with patch("ringgossip.node.sharing.watcher.MANY_FILES", 20):
+        await run.save(*(f"old/{number}.txt" for number in range(30)), *full("checkpoint-1"))
+    with patch.object(Findings, "examine", autospec=True, side_effect=Findings.examine) as examine:
+        await run.save(*full("checkpoint-2"), "latest", delete="checkpoint-1")
+    assert {call.args[1] for call in examine.call_args_list} == {"latest"}
+    assert {path for path in files(run) if not path.startswith("old/")} == {*full("checkpoint-2"), "latest"}

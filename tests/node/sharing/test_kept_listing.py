@@ -46,7 +46,7 @@ class Kept(clock.Clock):
             self.tree.update(Reported(list(filter(arrives, paths)), has_gaps))
         for number, scanner in enumerate(self.scanners):
             names = self.subscriptions[number].take()
-            found, self.skipped[number] = scanner.examine(self.tree.listing, names, {})
+            found, self.skipped[number], _ = scanner.examine(self.tree.listing, names, {})
             for name in filter(scanner.selection.matches, names):
                 self.found.pop(name, None)
             self.found |= found
