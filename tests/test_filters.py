@@ -87,3 +87,20 @@ def test_boards_are_read_from_the_games(
     counts = count_games(reader)
     reader.close()
     assert (counts.total, counts.configs) == (len(rows), configs)
+
+
+@pytest.mark.parametrize(
+    ("glob", "may_skip"),
+    [
+        ("optimizer.pt", True),
+        ("**/global_step*/", True),
+        ("run/checkpoint-*/optimizer.pt", True),
+        ("/run/checkpoint-5/optimizer.pt", True),
+        ("run/checkpoint-50/optimizer.pt", False),
+        ("/scratch", False),
+        ("old/*", False),
+    ],
+)
+def test_rule_of_deliver_may_skip_files_unless_its_pattern_names_another_folder(glob, may_skip) -> None:
+    assert Filter("models", exclude=(glob,), delivers=True).may_skip_inside("run/checkpoint-5/") == may_skip
+    assert not Filter("models", exclude=(glob,)).may_skip_inside("run/checkpoint-5/")

@@ -191,9 +191,9 @@ async def test_player_that_shares_models_is_asked_whether_it_meant_deliver(deliv
     assert "`ringgossip token --may games,npz,models`" in remedy
 
 
-# --- --exclude, --replace and --by-node -----------------------------------------------------------
+# --- --exclude, --skip, --replace and --by-node ---------------------------------------------------
 
-KEYS = {"exclude": ["wandb"], "replace": True, "by_node": True}
+KEYS = {"exclude": ["wandb"], "skip": ["optimizer.pt"], "replace": True, "by_node": True}
 
 
 def test_flags_set_their_keys_for_each_folder_of_the_command() -> None:
@@ -201,6 +201,7 @@ def test_flags_set_their_keys_for_each_folder_of_the_command() -> None:
     config = load_config(None, flags=folder_flags(["npz=n"], ["models=d", "npz=e"], ["models=m"], **KEYS))
     assert [share.exclude for share in config.share] == [("wandb",)] * 2
     assert [(rule.replace, rule.is_by_node) for rule in config.deliver] == [(True, True)] * 2
+    assert [rule.exclude for rule in config.deliver] == [("optimizer.pt",)] * 2
 
 
 def test_flags_add_to_the_entry_for_their_folder_and_to_no_other() -> None:
@@ -213,11 +214,19 @@ def test_flags_add_to_the_entry_for_their_folder_and_to_no_other() -> None:
     assert [share.exclude for share in config.share] == [("old", "wandb"), ()]
     rules = [(rule.once, rule.replace, rule.is_by_node) for rule in config.deliver]
     assert rules == [(True, True, True), (False, False, False)]
+    assert [rule.exclude for rule in config.deliver] == [("optimizer.pt",), ()]
 
 
 @pytest.mark.parametrize(
     "line",
-    ["--deliver games=g --exclude x", "--share games=g --replace", "--by-node", "--share games=g --exclude="],
+    [
+        "--deliver games=g --exclude x",
+        "--share games=g --replace",
+        "--by-node",
+        "--share games=g --exclude=",
+        "--share games=g --skip x",
+        "--deliver games=g --skip=",
+    ],
 )
 def test_flag_without_a_folder_that_it_applies_to_is_refused(line: str, capsys: Captured) -> None:
     assert main(["start", *line.split()]) == 2
@@ -233,4 +242,11 @@ def test_recorded_command_has_the_flags_and_a_run_without_them_is_warned() -> No
     assert (recalled.share, recalled.deliver) == (config.share, config.deliver)
     assert last_start.dropped_flags(config) == []
     plain = load_config(None, flags=folder_flags(["npz=n"], ["models=d"]))
-    assert last_start.dropped_flags(plain) == ["--exclude", "wandb", "--replace", "--by-node"]
+    assert last_start.dropped_flags(plain) == [
+        "--exclude",
+        "wandb",
+        "--skip",
+        "optimizer.pt",
+        "--replace",
+        "--by-node",
+    ]

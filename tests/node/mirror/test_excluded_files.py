@@ -1,6 +1,6 @@
 """`exclude:` inside checkpoint folders, on real peers."""
 
-import os
+from pathlib import Path
 
 import pytest
 import trio
@@ -93,7 +93,7 @@ async def test_publish_command_leaves_the_file_out_too(run: Run) -> None:
     await run.save("checkpoint-1/model.bin", "checkpoint-1/optimizer.pt", rest=0)
     await run.a.peer.publish("models", run.folder / "checkpoint-1")
     found = await run.b.peer.wait_for("models", "checkpoint-1")
-    assert os.listdir(found.path) == ["model.bin"]
+    assert [path.name for path in Path(found.path).iterdir()] == ["model.bin"]
 
 
 @on_peers(share=mirror(PATTERN))

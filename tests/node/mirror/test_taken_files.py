@@ -297,3 +297,100 @@ async def test_backup_copies_do_not_hold_up_the_weights(start, a, b) -> None:
         steps = (int(folder.name.partition("-")[2]) for folder in b.work.glob("models/checkpoint-*"))
         lags.append(step - max(steps, default=0))
     assert max(lags) <= 1, str(lags)
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_damaged_thin_copy_is_repaired_without_the_skipped_file(start, a, b, c) -> None:
+    original = await save(a, "checkpoint-1")
+    await b.stop()
+    shutil.rmtree(b.work / "models/checkpoint-1")
+    [weights] = b.data.glob("replicas/models/a/checkpoint-1@*/model.bin")
+    weights.write_bytes(bytes(weights.stat().st_size))
+    await start(b)
+    await b.peer.wait_for("models", "checkpoint-1", delivered=True, timeout=300)
+    assert (b.work / "models/checkpoint-1/model.bin").read_bytes() == (original / "model.bin").read_bytes()
+    assert received(b) < THIN_BYTES
+    assert not list(b.data.glob("rescued/*"))
+
+
+@on(a=TRAINER, b=WORKER | {"bandwidth": {"receive_bytes_per_second": MIB // 4}}, c=reader())
+async def test_interrupted_download_resumes_without_the_skipped_file(start, a, b, c) -> None:
+    await until_quiet(20)
+    write(a, "checkpoint-1", SIZES | {"model.bin": 12 * MIB})
+    while received(b) < 8 * MIB:
+        await trio.sleep(1)
+    await restart(start, b)
+    await b.peer.wait_for("models", "checkpoint-1", delivered=True)
+    assert tree(b) == paths("checkpoint-1")
+    assert received(b) < 7 * MIB
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_worker_can_roll_back_a_folder_that_it_holds_thin(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await save(a, "checkpoint-1", SIZES | {"model.bin": 3 * MIB})
+    await b.peer.rollback("models", "checkpoint-1/", to=1)
+    await until_quiet(30)
+    assert tree(b) == paths("checkpoint-1")
+    assert tree(c) == paths("checkpoint-1", SIZES)
+    for machine in (b, c):
+        assert (machine.work / "models/checkpoint-1/model.bin").stat().st_size == SIZES["model.bin"] + 1
+
+
+@on(a=TRAINER, b=WORKER | {"keep": [MODELS | {"newest": 1}]}, c=reader())
+async def test_keep_evicts_a_thin_copy(start, a, b, c) -> None:
+    for step in (1, 2):
+        await save(a, f"checkpoint-{step}")
+    await trio.sleep(900)
+    assert not list(b.data.glob("replicas/models/a/checkpoint-1*"))
+    assert received(b) < 2 * THIN_BYTES
+
+
+@on(a=TRAINER, b=WORKER, c=reader())
+async def test_version_is_lost_if_only_a_thin_copy_is_left(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await a.stop()
+    await c.stop()
+    await trio.sleep(900)
+    assert [artifact.lost for artifact in b.peer.artifacts()] == [True]
+    assert (await b.peer.wait_for("models", "checkpoint-1", delivered=True)).path
+    assert len(await b.peer.wait_for_all("models")) == 1
+
+
+@on(a=TRAINER, b=WORKER | {"storage_group": "nfs"}, c=WORKER | {"storage_group": "nfs"})
+async def test_workers_on_one_disk_share_a_whole_download_and_show_their_part(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await until_quiet(30)
+    assert tree(b) == tree(c) == paths("checkpoint-1")
+    assert min(received(b), received(c)) == 0
+
+
+# --- trainers that exclude a file -----------------------------------------------------------------
+
+SENDS_WEIGHTS = TRAINER | {"share": [MODELS | {"mirror": True, "exclude": ["optimizer*"]}]}
+
+
+@on(a=SENDS_WEIGHTS, b=SENDS_WEIGHTS)
+async def test_later_save_of_another_trainer_sets_our_folder_aside_with_its_excluded_file(
+    start, a, b
+) -> None:
+    await b.stop()
+    write(b, "checkpoint-1", {"model.bin": 10, "optimizer_0.pt": 10})
+    await start(b)
+    await until_quiet(30)
+    assert len(await b.peer.wait_for_all("models")) == 1
+    shutil.rmtree(a.work / "models/checkpoint-1")
+    await save(a, "checkpoint-1", {"model.bin": 20, "optimizer_0.pt": 20})
+    await trio.sleep(200)
+    assert (b.work / "models/checkpoint-1/model.bin").stat().st_size == 21
+    assert [path.stat().st_size for path in b.work.rglob("optimizer_0.pt")] == [11]
+
+
+@on(a=TRAINER | WORKER, b=TRAINER | WORKER, c=reader())
+async def test_trainer_that_skips_keeps_its_own_files_and_publishes_no_delivery(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    await restart(start, b)
+    assert tree(a) == paths("checkpoint-1", SIZES)
+    assert tree(b) == paths("checkpoint-1")
+    assert [artifact.origin for artifact in c.peer.artifacts()] == ["a"]
+    assert len(await a.peer.wait_for_all("models")) == 1
