@@ -1,7 +1,7 @@
 """The author's side of `retention:`: put the terms into our records, and expire names by count.
 
 A rule with `newest: N` defines a series. It expires one of our checkpoints once N newer ones are safe, unless
-a pointer names it. A checkpoint is one name, or all names in a checkpoint's folder. With `authors: all`, the
+a pointer names it. `content/counted.py` says which names are one checkpoint. With `authors: all`, the
 rule also signs a cutoff that ends the older checkpoints of other authors (`content/cutoffs.py`).
 Markers (`content/markers.py`) end with the checkpoints, and count only if the rule matches nothing else.
 
@@ -12,16 +12,27 @@ No rule ends a name that has a version which was offloaded for good (`VersionAtt
 
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
+from posixpath import splitext
 from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
 from ringgossip.config.settings import RetentionRule
-from ringgossip.content.counted import checkpoint_in, checkpoint_of
+from ringgossip.content.counted import (
+    Checkpoint,
+    checkpoint_folder,
+    checkpoint_in,
+    checkpoint_of,
+    folders_of,
+    has_weights,
+    may_be_companion,
+    usual_folder,
+)
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.markers import is_marker
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.old_records import is_lifetime_from_rule
-from ringgossip.content.order import Position, mirror_series, numbers, position
+from ringgossip.content.order import Position, folders_above, mirror_series, numbers, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import (
@@ -399,20 +410,36 @@ def _series_of(rule: RetentionRule) -> int:
 
 
 def _checkpoint_of(rule: RetentionRule, name: str) -> str:
-    """Return a name's checkpoint folder, by a pattern such as `epoch-*` or its usual name; else the name."""
-    globs = (glob.removesuffix("/*") for glob in globs_of(rule.match))
+    """Return a name's checkpoint folder, by a pattern such as `epoch-*` or by its own name; else the name."""
+    globs = [glob.removesuffix("/*") for glob in globs_of(rule.match)]
     patterns = tuple(glob for glob in globs if "*" in (last := glob.rpartition("/")[2]) and last != "*")
     for folder in (name[:end] for end, letter in enumerate(name) if letter == "/"):
         if fits(folder, patterns):
             return checkpoint_in(folder, name)
-    return checkpoint_of(name).removesuffix("/")
+    # `*.pth` counts files or saves, even in `round-1/`, which may be a whole run.
+    selects_files = all(splitext(glob)[1] for glob in globs)
+    folder = usual_folder(name) if selects_files or rule.kind != "models" else checkpoint_folder(name)
+    return (folder or name).removesuffix("/")
+
+
+def _folder_of(rule: RetentionRule, name: str) -> str:
+    path = _checkpoint_of(rule, name)
+    return "" if path == name.removesuffix("/") else path
 
 
 def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
-    """Group records into checkpoints, the newest first."""
-    found: dict[tuple[str, str], _Files] = {}
+    """Group records into checkpoints, the newest first. Companions of other files are left out."""
+    with_weights = {folder for record in filter(has_weights, records) for folder in folders_of(record.name)}
+    found: dict[tuple[str, Checkpoint], _Files] = {}
     for record in sorted(records, key=lambda record: (-record.size, record.name)):
-        found.setdefault((record.origin, _checkpoint_of(rule, record.name)), []).append(record)
+        folder = _folder_of(rule, record.name)
+        if not folder and may_be_companion(record) and folders_of(record.name)[-1] in with_weights:
+            continue
+        if rule.kind == "models":
+            checkpoint = checkpoint_of(record, partial(_folder_of, rule))
+        else:
+            checkpoint = Checkpoint(path=folder or record.name)
+        found.setdefault((record.origin, checkpoint), []).append(record)
     return sorted(found.values(), key=_position, reverse=True)
 
 
@@ -423,8 +450,8 @@ def _expiring(rule: RetentionRule, checkpoints: list[_Files], named: set[str]) -
 
 
 def _is_named(files: _Files, named: set[str]) -> bool:
-    parts = files[0].name.split("/")
-    return any("/".join(parts[:end]) in named for end in range(1, len(parts) + 1))
+    paths = (path for record in files for path in (*folders_above(record.name), record.name))
+    return any(path.removesuffix("/") in named for path in paths)
 
 
 def _fits(rule: RetentionRule, record: Record) -> bool:

@@ -1,7 +1,8 @@
 """Apply this node's `keep:` rules: which copies may be evicted, and which are not worth downloading.
 
 A rule in node.yaml limits the replicas of one kind: to the `newest` N, to an age in `seconds`, or to a total
-of `bytes`. Our own and pinned artifacts are exempt. `eviction.py` carries out the evictions.
+of `bytes`. Models count by the checkpoint (`keep_checkpoints.py`). Our own and pinned artifacts are exempt.
+`eviction.py` carries out the evictions.
 
 A node with `newest: 2` joins a cluster that has `step-1` to `step-500`. It should not download 498
 checkpoints only to evict them. So each kind has two windows (`keep_window.py`): one over the copies that are
@@ -30,6 +31,7 @@ from ringgossip.protocol.policy.eligibility import Refusal
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.first_seen import CLOCK_TOLERANCE, FirstSeenTimes
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
+from ringgossip.protocol.replicas.removal.keep_checkpoints import CheckpointWindow
 from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
 
 # A copy counts against `keep:` only if it has one of these claims. An old version that stays only for
@@ -40,8 +42,8 @@ _COUNTED_CLAIMS: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 class _Windows(NamedTuple):
     """The windows of one kind."""
 
-    held: Window  # the copies that are here
-    expected: Window  # one version per artifact: what would be here after all downloads
+    held: Window | CheckpointWindow  # the copies that are here
+    expected: Window | CheckpointWindow  # one version per artifact: what would be here after all downloads
 
 
 class KeepRules:
@@ -124,6 +126,10 @@ class KeepRules:
     def _keep_rules_of(self, kind: str) -> list[Keep]:
         return [rule for rule in self._rules.settings.keep if rule.kind == kind]
 
+    def _new_window(self, kind: str) -> Window | CheckpointWindow:
+        window_class = CheckpointWindow if kind == "models" else Window
+        return window_class(self._keep_rules_of(kind), self._wall_ms)
+
     def _is_exempt(self, key: ArtifactKey) -> bool:
         return key.origin == self._name or self._flags.is_pinned(key)
 
@@ -135,10 +141,7 @@ class KeepRules:
         self._kinds_at_limit = {}
         self._to_insert = Worklist()
         for kind in dict.fromkeys(rule.kind for rule in self._rules.settings.keep):
-            keep_rules = self._keep_rules_of(kind)
-            held = Window(keep_rules, self._wall_ms)
-            expected = Window(keep_rules, self._wall_ms)
-            self._windows[kind] = _Windows(held, expected)
+            self._windows[kind] = _Windows(self._new_window(kind), self._new_window(kind))
             self._to_insert.extend(self._catalog.key_hashes(kind))
         self._insert_next_batch(now)
         self._due = now
@@ -297,19 +300,16 @@ class KeepRules:
 
     def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
         """Return whether the rules of a kind would not keep all of `records`."""
-        keep_rules = self._keep_rules_of(kind)
-        if not keep_rules:
+        if not self._keep_rules_of(kind):
             return False
-        window = Window(keep_rules, self._wall_ms)
+        window = self._new_window(kind)
         by_key: dict[ArtifactKey, list[Dated]] = {}
         for record in records:
             if record.kind == kind and not self._is_exempt(record.key):
                 by_key.setdefault(record.key, []).append(self._dated(record))
         for key, versions in by_key.items():
-            pushed_out = window.put(key, versions)
-            if pushed_out:
-                return True
-        return False
+            window.put(key, versions)
+        return bool(window.beyond)
 
     def skip_or_postpone(self, record: Record) -> bool:
         """Return whether to leave out the download of a version, for good or for now. There are three cases:

@@ -6,7 +6,7 @@ window, which takes a binary search, and no new sort.
 
 import math
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ringgossip._base.text import bytes_text, seconds_text
@@ -31,6 +31,7 @@ class Dated:
     born: int  # It ages from then.
     time: int  # by which its author orders its checkpoints, but no later than `born`
     counts: bool  # toward the N of `newest: N`
+    size: int  # of the version, or of the checkpoint that it stands for
 
     @classmethod
     def of(cls, record: Record, born: int) -> "Dated":
@@ -40,7 +41,7 @@ class Dated:
             time = min(born, author_time)  # The author's clock may be ahead.
         else:
             time = born
-        return cls(record, born, time, counts_toward_newest(record))
+        return cls(record, born, time, counts_toward_newest(record), record.size)
 
     def _tie_breaker(self) -> tuple[Position, int, str, bytes]:
         return position(self.record), self.record.sequence, self.record.origin, self.record.hash
@@ -75,7 +76,7 @@ class Window:
         self._max_bytes = _strictest(rule.bytes for rule in rules)
         self._max_seconds = _strictest(rule.seconds for rule in rules)
         self._age_cutoff = time - 1000 * self._max_seconds  # Versions born until then are too old.
-        self._by_key: dict[ArtifactKey, Sequence[Dated]] = {}
+        self._by_key: dict[Hashable, Sequence[Dated]] = {}
         self._young: list[Dated] = []  # the versions that are not too old, in the order of eviction
         self._by_birth: list[Dated] = []  # the same versions, if there is a limit of age
         self._first_kept = 0  # The versions of `_young` from this index on are kept.
@@ -85,13 +86,21 @@ class Window:
 
     def put(self, key: ArtifactKey, versions: Sequence[Dated]) -> list[Record]:
         """Replace the versions of an artifact. Return all that have crossed the limit, either way."""
-        for version in self._by_key.pop(key, ()):
-            self._remove(version)
-        if versions:
-            self._by_key[key] = versions
-        for version in versions:
-            self._add(version)
-        outside = [version.record for version in versions if version.record in self.beyond]
+        return self.put_all({key: versions})
+
+    def put_all(self, changes: Mapping[Hashable, Sequence[Dated]]) -> list[Record]:
+        """Like `put`, for several keys in one step, so that a version may move between them."""
+        for key in changes:
+            for version in self._by_key.pop(key, ()):
+                self._remove(version)
+        outside = []
+        for key, versions in changes.items():
+            if versions:
+                self._by_key[key] = versions
+            for version in versions:
+                self._add(version)
+                if version.record in self.beyond:
+                    outside.append(version.record)
         return outside + self._balance()
 
     def advance(self, time: int) -> list[Record]:
@@ -123,7 +132,7 @@ class Window:
         if any(map(self._is_too_old, versions)):
             return False
         count = self._kept_count + sum(version.counts for version in versions)
-        size = self._kept_bytes + sum(version.record.size for version in versions)
+        size = self._kept_bytes + sum(version.size for version in versions)
         return count <= self._max_count and size <= self._max_bytes
 
     def reason(self, record: Record) -> str:
@@ -165,12 +174,12 @@ class Window:
             self._subtract_from_totals(version)
 
     def _add_to_totals(self, version: Dated) -> None:
-        self._kept_bytes += version.record.size
+        self._kept_bytes += version.size
         if version.counts:
             self._kept_count += 1
 
     def _subtract_from_totals(self, version: Dated) -> None:
-        self._kept_bytes -= version.record.size
+        self._kept_bytes -= version.size
         if version.counts:
             self._kept_count -= 1
 
@@ -194,7 +203,7 @@ class Window:
             next_older = self._young[self._first_kept - 1]
             if self._kept_count >= self._max_count:
                 break
-            if self._kept_bytes + next_older.record.size > self._max_bytes:
+            if self._kept_bytes + next_older.size > self._max_bytes:
                 break
             self._first_kept -= 1
             self._add_to_totals(next_older)

@@ -31,7 +31,7 @@ def test_window_follows_any_changes_and_reports_what_leaves(limits):
     for time in range(0, 500_000, 1000):
         before, record = set(window.beyond), rng.choice(RECORDS)
         born = time - 1000 * rng.randrange(25)
-        new = Dated(record, born, born - 1000 * rng.randrange(3), counts=rng.random() < 0.8)
+        new = Dated(record, born, born - 1000 * rng.randrange(3), counts=rng.random() < 0.8, size=record.size)
         versions[record] = [new] * (rng.random() < 0.8)
         crossed = window.advance(time) + window.put(record.key, versions[record])
         known = [one for some in versions.values() for one in some]
