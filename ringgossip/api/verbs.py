@@ -194,7 +194,7 @@ class Verbs:
     ) -> Receipt:
         """Republish the content of version `to` as the next version; wait for `copies` as `publish` does.
 
-        With `save`, all files that a mirror sent together with that version go back too.
+        With `save`, its folder or series becomes as it was at that save: later steps end into the history.
 
         Raises `UsageError` if several authors have a version `to` and `origin` is not given.
         Raises `OperationFailed` if no live member holds that version, or this node may not publish the name.

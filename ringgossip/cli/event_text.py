@@ -176,9 +176,7 @@ def _sentence(event: Event) -> str:
             kind, _, rest = event.artifact.partition("/")
             origin, _, name = rest.partition("/")
             command = rollback_command(kind, origin, name, event.undo_to)
-            return (
-                f"{_version(event)} expired; to undo that, run `{command}` (with --save for its whole save)"
-            )
+            return f"{_version(event)} expired; to undo that, run `{command}`"
         case events.ArtifactExpired():
             return f"{_version(event)} expired; its replicas are removed unless they are pinned"
         case events.ArtifactWithdrawn():

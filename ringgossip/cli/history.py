@@ -82,7 +82,7 @@ def _time(seconds: float | None) -> str:
 @click.argument("name")
 @click.option("--to", metavar="N", type=int, required=True, help="The version to roll back to.")
 @click.option("--origin", metavar="NODE", help="The author of version N, if several have that number.")
-@click.option("--save", is_flag=True, help="Also the files that were saved with version N.")
+@click.option("--save", is_flag=True, help="Give its folder or series as it was at that save.")
 @copies_option(help="Wait until K other nodes hold the new version.")
 @timeout_option
 @data_option

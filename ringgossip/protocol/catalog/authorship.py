@@ -71,7 +71,12 @@ from ringgossip.protocol.catalog.drafts import (
     with_offload_mark,
 )
 from ringgossip.protocol.catalog.reverted_models import may_begin_run, replaces_model, warning, with_way_back
-from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
+from ringgossip.protocol.catalog.rollback import (
+    is_rollback,
+    rollback_draft,
+    rolled_back_series,
+    was_rolled_back,
+)
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Emit, Out, Persist, Published, PublishRefused
 
@@ -544,6 +549,8 @@ class Authorship:
             return False  # The file has its old name again, and the other one is about to end.
         if draft.attrs.preexisting and self._is_detached(ended):
             return True  # It came with a new machine's image.
+        if draft.attrs.preexisting and ended.series == rolled_back_series(ended.kind, ended.name):
+            return True
         is_by_mirror = ended.attrs.expired or (is_mirrored(ended) and self._catalog.cutoffs.is_cut_off(ended))
         is_back_in_mirror = is_by_mirror and draft.attrs.series == mirror_series(draft.kind, draft.name)
         return not is_back_in_mirror

@@ -5,7 +5,7 @@ bytes. Nodes that hold the older version complete the new one from their own dis
 author included, download it from them. To a peer of any release it is an ordinary publication.
 """
 
-from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes, series_id
 from ringgossip.protocol.core import Draft
 
 ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
@@ -65,6 +65,15 @@ def is_rollback(record: Record) -> bool:
 def was_rolled_back(known: Record, root: bytes) -> bool:
     """Return whether `known` rolled back this content, which a scan therefore must not publish again."""
     return is_rollback(known) and known.metadata.get(ROLLBACK_OVER) == _prefix(root)
+
+
+def rolled_back_series(kind: str, name: str) -> int:
+    """Return the series of the tombstone by which `rollback --save` ends a later file.
+
+    The name is alone in it, so no later deletion releases its copies. It also shows a restarted trainer that
+    the file, which is still in its folder, must not be published again.
+    """
+    return series_id(kind, f"\0{ROLLBACK_OF}\0{name}")
 
 
 def saved_root(own: Record) -> str:

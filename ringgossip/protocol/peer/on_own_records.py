@@ -6,6 +6,7 @@ artifact's record that the new one replaces.
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record
@@ -120,6 +121,7 @@ def roll_back(
     partners: bytes = b"",
     *,
     overrides_file: bool = True,
+    saved_at: float | None = None,
 ) -> Out:
     """Publish the content of `target` in place of the version `current`; answered like `publish`.
 
@@ -127,6 +129,7 @@ def roll_back(
     rolls back. This is called for each file, and publishes the bytes of 7 (`target`) as version 9.
 
     - `partners` names the other files of the save (`pack_save`), so that readers get the two together.
+      With `saved_at`, they also have one time of publication.
     - With `overrides_file`, version 9 notes the content of 8, which is still in the user's folder, so that
       finding it there does not undo the rollback. A job that resumes from an earlier step passes False: it
       will write those bytes again, and they must then be published.
@@ -139,6 +142,8 @@ def roll_back(
         out += on_copies.on_copy_dropped(m, record, now)
     overridden = m.catalog.get(own_key) if overrides_file else None
     draft = rollback_draft(ticket, target, current, overridden, m.clock.wall(now), partners)
+    if partners and saved_at is not None:
+        draft = replace(draft, attrs=draft.attrs._replace(published_at=int(1000 * m.clock.wall(saved_at))))
     out += m.authorship.publish(draft, now)
     return out
 

@@ -205,7 +205,7 @@ class RollbackRequest(NamedTuple):
     to: int
     origin: str | None = None
     timeout: float = 60.0
-    save: bool = False  # also the files that it was saved with
+    save: bool = False  # also the rest of its folder or series, as of that save
     overrides_file: bool = True  # False if ours is gone, so that the same bytes would be a new save
 
 

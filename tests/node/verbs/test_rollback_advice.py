@@ -8,7 +8,7 @@ import trio
 
 from ringgossip.cli.app import app
 from ringgossip.errors import OperationFailed, UsageError
-from tests.helpers.mirrors.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write
+from tests.helpers.mirrors.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown
 from tests.helpers.virtual.scenarios import on
 
 pytestmark = pytest.mark.linux
@@ -26,34 +26,6 @@ async def refusal(machine, name, to):
     with pytest.raises(OperationFailed) as raised:
         await machine.peer.rollback("models", name, to)
     return str(raised.value)
-
-
-@pytest.mark.slow
-@pair
-async def test_advice_of_a_rollback_undoes_the_later_saves(start, a, b):
-    await commit(a, "best/model", "best/my config", "best/vocabulary")
-    await commit(a, "best/model")
-    await commit(a, "other/model")
-    good = shown(a)
-    for _ in range(3):
-        await commit(a, "best/model", "best/my config", "best/tokens")
-    await commit(a, "best/model", rest=100)
-
-    changed, added = (await a.peer.rollback("models", "best/model", 2, save=True)).warnings
-    assert added.startswith("best/tokens stays, which a later save added") and "ringgossip commit" in added
-    await follow(a, changed)
-    delete(a, "best/tokens")
-    await commit(a, rest=30)
-    assert shown(b) == good
-    assert (await a.peer.rollback("models", "best/model", 2, save=True)).warnings == ()
-
-
-@pair
-async def test_later_partner_in_another_folder_is_named(start, a, b):
-    await commit(a, "actor/model")
-    await commit(a, "actor/model", "critic/model")
-    [warning] = (await b.peer.rollback("models", "actor/model", 1, save=True)).warnings
-    assert warning.startswith("critic/model stays")
 
 
 @pytest.mark.slow
@@ -105,15 +77,3 @@ async def test_refusal_counts_the_history_as_available(start, a, b):
     for _ in range(4):
         await commit(a, "best", rest=40)
     assert "(available: 1, 2, 3, 4)" in await refusal(a, "best", 9)
-
-
-@on(a={"share": [SHARE | {"commits": False}]}, b=PLAYER)
-async def test_advice_that_cannot_be_undone_says_so(start, a, b):
-    for names in (["model"], ["model", "added"]):
-        write(a, *names)
-        await trio.sleep(60)
-    write(a, "by-hand", kind="elsewhere")
-    await a.peer.publish("models", a.work / "elsewhere/by-hand")
-    expire, withdraw = (await a.peer.rollback("models", "model", 1, save=True)).warnings
-    assert "ringgossip expire" in expire and "for good" in expire
-    assert "ringgossip withdraw" in withdraw and "ends its history" in withdraw

@@ -1,7 +1,8 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version.
 
 The user names one version, the target. Other files may have to go back with it: the shards that an index
-names, and with `--save` the rest of its save. Each file's bundle is published just before that file.
+names, and with `--save` the rest of its save and what `later_saves.py` adds. Each file's bundle is published
+just before that file.
 """
 
 from itertools import chain
@@ -42,22 +43,23 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         for target in targets:
             saves[target] = yield from _find_save(m, target, deadline)
 
-    # The warnings need the state from before the rollback.
-    restored = list(dict.fromkeys(chain.from_iterable(saves.values())))
-    later: list[Record] = []
-    if restored:
-        later = later_saves.later_files(m, restored)
+    whole_save = list(dict.fromkeys(chain.from_iterable(saves.values())))
+    later = later_saves.Undoing([], [], [])
+    if request.save:
+        named = max(targets, key=lambda record: record.size)
+        later = yield from later_saves.plan(m, named, whole_save, deadline)
+        saves[named] += later.restored
     replaced = m.catalog.latest(slot.kind, slot.name)
 
     results: list[RolledBack] = []
-    warnings: list[str] = []
+    warnings = later.warnings
     for target in sorted(targets, key=lambda record: record.size):
         result = yield from _roll_back_to(m, ticket, target, saves.get(target, []), deadline, request)
         results.append(result)
         warnings += result.warnings
     largest = results[-1]  # The largest file stands for a folder.
 
-    warnings += yield from later_saves.warnings_of(m, restored, later, deadline)
+    warnings += yield from later_saves.end(m, later.ending, whole_save, deadline)
     if replaced is not None and replaced.root != largest.record.root:
         warnings += _same_content_warnings(m, replaced)
     return largest._replace(warnings=tuple(warnings))
@@ -157,13 +159,21 @@ def _roll_back_to(
     # Readers place the files of a save in the order of their times, so `latest` has to be signed last again.
     files = sorted((target, *others), key=writing_order)
     partners = pack_save([SavedFile.of(record) for record in files])
+    saved_at = m.tasks.now  # All files of a save have one time.
     warnings: tuple[str, ...] = ()
     answers = {}
     for file in files:
         warnings += yield from _roll_back_sidecars(m, ticket, file, deadline)
         replaced = m.catalog.latest(target.kind, file.name) or file
         answers[file] = yield from _publish(
-            m, ticket, file, replaced, deadline, partners[file.name], overrides_file=request.overrides_file
+            m,
+            ticket,
+            file,
+            replaced,
+            deadline,
+            partners[file.name],
+            overrides_file=request.overrides_file,
+            saved_at=saved_at,
         )
     answer = answers[target]
     return RolledBack(answer.record, answer.unchanged, warnings)
@@ -301,11 +311,19 @@ def _publish(
     partners: bytes = b"",
     *,
     overrides_file: bool = True,
+    saved_at: float | None = None,
 ) -> Task[Published]:
     """Publish the content of `target` in place of `current`, and wait until the record is on disk."""
     publication_ticket = publication_ticket_of(ticket)
     out = on_own_records.roll_back(
-        m, publication_ticket, target, current, m.tasks.now, partners, overrides_file=overrides_file
+        m,
+        publication_ticket,
+        target,
+        current,
+        m.tasks.now,
+        partners,
+        overrides_file=overrides_file,
+        saved_at=saved_at,
     )
     answer: Published | PublishRefused | None = yield Pause(out, deadline, awaits_result=True)
     if answer is None:
