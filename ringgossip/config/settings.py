@@ -278,6 +278,11 @@ class DeliverRule:
         return self.dedupe and KINDS[self.kind].has_games
 
     @property
+    def keeps_until_taken(self) -> bool:
+        """Whether this is an inbox that gets and keeps the files that a rotation ends."""
+        return self.once and not self.replace
+
+    @property
     def makes_second_paths(self) -> bool:
         """Whether a replaced machine's games get a path of their own. An inbox has given its files away."""
         return self.second_paths and not self.once

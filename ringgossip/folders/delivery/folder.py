@@ -15,6 +15,7 @@ class FolderInterface(Protocol):
 
     query: Queries
     entries: Entries
+    began: dict[str, float]
     notes: dict[str, str]
     may_have_older: dict[Slot, None]
 

@@ -13,6 +13,7 @@ Normally the slot gets the latest version of any author that can still be fetche
     sidecars.py   it waits briefly for its `model.pt.sha256`
     pointers.py   `latest.txt` waits for the model that it names, which then stays
     renames.py    the old path of a renamed file stays until the new one is delivered
+    inbox.py      `step-5.pt` arrives and stays, although its trainer has deleted it
 
 In two cases a file that a program removes is not delivered again. In an *inbox*, a rule with `once`, the
 program takes the files away. In a folder that this node also mirrors, the file's entry gets `is_away`.
@@ -31,6 +32,7 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.folders.delivery.dirty_slots import DirtySlots
+from ringgossip.folders.delivery.inbox import Inbox
 from ringgossip.folders.delivery.links import link_would_run_ahead, may_link, stays_a_link
 from ringgossip.folders.delivery.pointers import PointerDeliveries
 from ringgossip.folders.delivery.renames import Renames
@@ -100,6 +102,7 @@ class Planner:
             self, lambda: (other._pointers for other in all_())
         )
         self._saves = SaveDeliveries(self)
+        self.inbox = Inbox(self)
         self._sidecars = SidecarDeliveries(self)
         self._renames: Renames = Renames(self, lambda: (other._renames for other in all_()))
         # Slot with several authors -> (their versions, the latest fetchable one), as of its last check.
@@ -340,9 +343,15 @@ class Planner:
             return WhenMissing.LEAVE
         entry = self.entry(slot)
         last_check = self._sidecars.take_last_check(slot, now)
-        chosen = self._choose(slot, rule, entry, now)
-        # An inbox keeps no earlier save, so its files are delivered one by one.
-        is_of_a_save = isinstance(chosen, Record) and not rule.once and self._saves.is_of_a_save(chosen, now)
+        missed = self.inbox.choose(slot, now)
+        if isinstance(missed, tuple):
+            self._saves.forget(slot)
+            bundle = self.query.sidecars(missed[0])[1]
+            return PutVersion(missed[0], bundle, link=False, not_before=now, swap=missed[1])
+        chosen = missed or self._choose(slot, rule, entry, now)
+        if chosen is WhenMissing.REMOVE and self.inbox.keeps(slot, entry):
+            chosen = WhenMissing.LEAVE
+        is_of_a_save = isinstance(chosen, Record) and self._saves.is_of_a_save(chosen, now)
         if not is_of_a_save:
             self._saves.forget(slot)
         if not isinstance(chosen, Record):

@@ -28,6 +28,7 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
+from ringgossip.folders.delivery.inbox import inbox_identity
 from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
 from ringgossip.kinds import KINDS
@@ -36,6 +37,7 @@ from ringgossip.node.delivery.commands import Announcer, Commands
 from ringgossip.node.delivery.dedupe import Dedupe
 from ringgossip.node.delivery.doubles import Doubles
 from ringgossip.node.delivery.local_games import LocalGames
+from ringgossip.node.delivery.missed import MissedCheckpoints
 from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.delivery.second_paths import SecondPaths
@@ -341,6 +343,7 @@ class Destination:
             nursery.start_soon(self._mark_outdated, files, links)
             nursery.start_soon(self._fetch_older_versions)
             nursery.start_soon(self.second_paths.run)
+            nursery.start_soon(MissedCheckpoints(self._engine, self.planner).run)
             await self._deliver(files)
 
     async def _deliver(self, files: DeliveryFolder) -> None:
@@ -399,6 +402,7 @@ class Destination:
 
     async def _note_rules(self, files: DeliveryFolder) -> None:
         rules = list(map(identity, self.planner.rules))
+        rules += [inbox_identity(rule) for rule in self.planner.rules if rule.keeps_until_taken]
         try:
             self.planner.began = await self._thread.call(
                 partial(files.ledger.apply_rules, rules, wall_time())

@@ -122,6 +122,8 @@ class Queries(MemberQueries):
         self.is_unlisted = m.catalog.is_unlisted  # the same as a bool, given only a key
         self.version_state = context.ended_versions.version_state  # also of an older one that has ended alone
         self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
+        self.is_rotated_out = m.catalog.is_rotated_out  # by a mirror, or by `newest`
+        self.has_ended_with_history = m.catalog.has_ended_with_history
         self.is_current_name = m.choice.is_current_name
         self.is_beyond_count = m.retention_rules.is_beyond_count
 
@@ -136,6 +138,7 @@ class Queries(MemberQueries):
 
         # Which version of a name counts, and belongs in a delivered folder.
         self.winning_version = m.choice.winning_version
+        self.records_of = m.choice.records  # of a slot, listed or not
         self.versions_by_author = m.choice.versions_by_author
         self.obtainable_versions = m.choice.obtainable
         self.delivery_candidates = m.choice.candidates
