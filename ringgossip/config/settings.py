@@ -178,6 +178,16 @@ class ShareFolder:
         return self.mirror and not (self.as_ or self.after)
 
     @property
+    def sends_renamed_folders(self) -> bool:
+        """Whether, outside a mirror, the files of a folder that is renamed into place are one save."""
+        return not (self.mirror or self.as_ or self.after or self.dedupe or KINDS[self.kind].has_games)
+
+    @property
+    def keeps_order(self) -> bool:
+        """Whether finished files are signed in the order in which they were finished."""
+        return is_named_kind(self.kind) and not (self.mirror or self.as_)
+
+    @property
     def finishes_early(self) -> bool:
         """Whether a complete save, or a whole zip or safetensors file, may skip the settle time."""
         if self.settle_seconds is not _DEFAULT_SETTLE:

@@ -13,6 +13,7 @@ Normally the slot gets the latest version of any author that can still be fetche
     sidecars.py   it waits briefly for its `model.pt.sha256`
     pointers.py   `latest.txt` waits for the model that it names, which then stays
     renames.py    the old path of a renamed file stays until the new one is delivered
+    order.py      `_SUCCESS` waits for the parts that were finished before it
     inbox.py      `step-5.pt` arrives and stays, although its trainer has deleted it
 
 In two cases a file that a program removes is not delivered again. In an *inbox*, a rule with `once`, the
@@ -34,6 +35,7 @@ from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.folders.delivery.dirty_slots import DirtySlots
 from ringgossip.folders.delivery.inbox import Inbox
 from ringgossip.folders.delivery.links import link_would_run_ahead, may_link, stays_a_link
+from ringgossip.folders.delivery.order import DeliveryOrder
 from ringgossip.folders.delivery.pointers import PointerDeliveries
 from ringgossip.folders.delivery.renames import Renames
 from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
@@ -103,6 +105,7 @@ class Planner:
         )
         self._saves = SaveDeliveries(self)
         self.inbox = Inbox(self)
+        self._order = DeliveryOrder(self)
         self._sidecars = SidecarDeliveries(self)
         self._renames: Renames = Renames(self, lambda: (other._renames for other in all_()))
         # Slot with several authors -> (their versions, the latest fetchable one), as of its last check.
@@ -231,6 +234,7 @@ class Planner:
         if slot is not None:
             self.schedule(slot)
             self._saves.marked(slot)
+            self._order.marked(slot)
 
     def mark_artifact(self, key: ArtifactKey) -> None:
         """Like `mark`, for the slot of an artifact.
@@ -293,6 +297,7 @@ class Planner:
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
         self._saves.check_all(now)
+        self._order.check_all(now)
         self.may_have_older |= dict.fromkeys(self._saves.take_searches(now))
         for slot, (versions, winner) in self._contested.items():
             if (
@@ -332,11 +337,22 @@ class Planner:
         `mirrored` says that this node also mirrors the folder. Without a version to put, the result is:
 
         - `LEAVE`: there is nothing to change.
-        - `HELD`: the path would change, but a pointer names its file, or the rest of a save is missing.
+        - `HELD`: the path would change, but a pointer names its file, or other files must come first.
         - `RENAMED`: the file stays until its content is here under its new name.
         - `REMOVE`: the driver deletes the file.
         - `LATER`: the driver tries again, because the first read of the bucket may find a later version.
         """
+        decision = self._decide(slot, rule, now, mirrored)
+        if isinstance(decision, PutVersion):
+            if (hold := self._order.hold(slot, decision.record, now)) is not None:
+                return hold
+            if now < decision.not_before:
+                return decision
+        if decision is not WhenMissing.LATER:
+            self._order.decided(slot, now)
+        return decision
+
+    def _decide(self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool) -> PutVersion | WhenMissing:
         # A checksum file that came as a sidecar changes with its model, and not on its own.
         if self._sidecars.model_of_checksum(slot) is not None:
             self._saves.forget(slot)

@@ -167,6 +167,7 @@ class ScanFindings:
     touched: Collection[str] = ()  # the published files whose new mtime is from a `touch`, not from a write
     written: Collection[str] = ()  # those that an event has just shown to be written
     forms: Mapping[str, Completeness] = {}  # for `early.py`: of closed files that may not need to settle
+    in_renamed_folders: Mapping[str, str] = {}  # the new files that came with a folder, each with that folder
     # Of a mirror's unpublished files:
     without_writer: Collection[str] = ()
     may_be_logs: Collection[str] = ()  # They have no checkpoint's format.

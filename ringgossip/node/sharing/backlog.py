@@ -2,7 +2,8 @@
 
 Files that finish in one scan are read concurrently, but signed in the order of their modification times; with
 `as:`, they go one at a time. Tiny files go in batches through a queue of their own, so that they never wait
-behind large ones. The files of a save are one batch.
+behind large ones. The files of a save are one batch. Under a user's own kind name, all finished files take
+one queue, and none overtakes another.
 
 New goes before old. Old files have queues and threads of their own, so both make progress:
 
@@ -28,6 +29,7 @@ import trio
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import TINY_BYTES, hash_bytes
 from ringgossip.folders.mirror.save import SaveBatch
+from ringgossip.folders.sharing.saves import takes_a_turn
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.dedupe import SharedCopies
@@ -40,6 +42,7 @@ _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the oth
 _BATCH_BYTES = 1 << 20  # of old games. A file that changes while its batch is read has to wait for it.
 _MAX_PAUSE = 5.0  # seconds after a batch of old games
 _PAUSE_POLL = 0.1
+_SIGNING_GAP = 0.002  # seconds; a record has its time in milliseconds
 _OLDEST_TURN = 4  # Each fourth batch of games takes the oldest, or a flood of new files would starve them.
 
 
@@ -64,6 +67,7 @@ class PublishBacklog:
         self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
         self._first_passes = _Queue(nursery, publish, FIRST_PASSES, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
+        self._ordered = _OrderedQueue(nursery, publish, _MAX_PUBLICATIONS, _TINY_BATCH)
         self._old_usual = _Queue(nursery, publish, FIRST_PASSES, 1)
         self._old_tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
         self._old_games = _OldGames(nursery, publish, is_far_ahead)
@@ -142,6 +146,8 @@ class PublishBacklog:
 
     def _queue_for(self, name: str, *, is_save: bool) -> "_Queue":
         share = self._settling.share
+        if share.keeps_order and takes_a_turn(self._settling.seen[name]):
+            return self._ordered
         is_old = self._settling.seen[name].preexisting and not (share.mirror or share.as_)
         if not is_save and self._is_tiny(name):
             return self._old_tiny if is_old else self._tiny
@@ -178,18 +184,55 @@ class _Queue:
         """Drop a file whose turn has not come; return whether there was one."""
         return self._waiting.pop(name, None) is not None
 
+    def _may_follow_in_batch(self, earlier: _WaitingFile, later: _WaitingFile) -> bool:
+        return True
+
+    def _next_turn(self, follows: bool) -> tuple[trio.Event | None, trio.Event]:
+        """Return the event after which the next batch is signed, and the one that it sets then."""
+        after = self._signed if follows else None
+        self._signed = trio.Event()
+        return after, self._signed
+
     async def _work(self) -> None:
         while self._waiting:
-            batch = [
-                self._waiting.popitem(last=False)[1] for _ in range(min(self._batch, len(self._waiting)))
-            ]
+            batch = [self._waiting.popitem(last=False)[1]]
+            while self._waiting and len(batch) < self._batch:
+                if not self._may_follow_in_batch(batch[-1], next(iter(self._waiting.values()))):
+                    break
+                batch.append(self._waiting.popitem(last=False)[1])
             _, follows, earlier, is_tiny = batch[0]
-            after = self._signed if follows else None
-            signed = self._signed = trio.Event()
+            after, signed = self._next_turn(follows)
             files = {name: signature for save in batch for name, signature in save.files.items()}
             await self._publish(files, after, signed, earlier, is_tiny)
+            if after is not None:
+                await after.wait()
             signed.set()  # also if nothing was signed
         self._free += 1
+
+
+class _OrderedQueue(_Queue):
+    """Signs all files in order, and so that their records show it (`folders/delivery/order.py`).
+
+    Each batch gets a later millisecond. Within one, the files' times and sizes must give the order.
+    """
+
+    def _may_follow_in_batch(self, earlier: _WaitingFile, later: _WaitingFile) -> bool:
+        if not all(file.is_tiny and file.earlier is None for file in (earlier, later)):
+            return False
+        [first], [second] = earlier.files.values(), later.files.values()
+        return (first.mtime, -first.size) <= (second.mtime, -second.size)
+
+    def _next_turn(self, follows: bool) -> tuple[trio.Event | None, trio.Event]:
+        after, passed = super()._next_turn(follows=True)
+        signed = trio.Event()
+
+        async def pass_on() -> None:
+            await signed.wait()
+            await trio.sleep(_SIGNING_GAP)
+            passed.set()
+
+        self._nursery.start_soon(pass_on)
+        return after, signed
 
 
 class _OldGames:

@@ -6,13 +6,17 @@ writer also counts as renamed if inotify says so, or if it has replaced another.
 early is read once two scans have found it the same, and it has no writer.
 """
 
+import math
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cache
 from heapq import nlargest
 from itertools import islice
 from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
+from ringgossip.content.order import folders_above
 from ringgossip.folders.sharing.early import Completeness, is_candidate, is_log
 from ringgossip.folders.sharing.settling import ScanFindings, Seen
 from ringgossip.kinds import KINDS
@@ -128,6 +132,8 @@ class Scanner(ScanFindings):
     def _note_marks(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         if not self._live:
             self._note_renames(found, known)
+        if self._share.sends_renamed_folders:
+            self._note_renamed_folders(found, known)
         states = {name: seen for name in found if (seen := known.get(name)) is not None}
         at_rest = (name for name, seen in states.items() if seen.is_in_doubt and seen.done == found[name])
         self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
@@ -232,6 +238,27 @@ class Scanner(ScanFindings):
                 is_renamed = is_renamed or (name in known and not is_database_file(path))
                 if is_renamed and not path.is_symlink() and has_writer(path) is False:
                     self._replaced[name] = signature
+
+    def _note_renamed_folders(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        """Note the new files that were complete when a folder above them was renamed into place."""
+        renamed_at = cache(self._renamed_at)
+        files = {}
+        for name, signature in found.items():
+            is_new = name not in known or known[name].signature.inode != signature.inode
+            if is_new and not name.endswith(DATABASES):
+                folders = (folder for folder in folders_above(name) if renamed_at(folder) >= signature.ctime)
+                if folder := next(folders, ""):
+                    files[name] = folder
+        self.in_renamed_folders = files
+
+    def _renamed_at(self, folder: str) -> float:
+        """Return a folder's ctime if its last change was a rename, and not one of its entries."""
+        path = self.top / folder
+        with suppress(OSError):
+            status = path.stat()
+            if file_events().take_rename(path.parent, path.name) or status.st_ctime_ns > status.st_mtime_ns:
+                return status.st_ctime_ns
+        return -math.inf
 
     def is_marked(self, name: str, signature: Signature) -> bool:
         if folder := self.folders.found.get(name):

@@ -29,6 +29,7 @@ from ringgossip.folders.mirror.truncated_shards import truncated_shards
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.checkpoint_folders import NOT_ONE_CHECKPOINT, Completion, is_misjudged
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
+from ringgossip.folders.sharing.saves import ShareSaves
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import note_targets
 from ringgossip.folders.sharing.touches import Touches
@@ -102,6 +103,7 @@ class SharedFolder:
         listed = tuple if names is None else names.records.mirrored
         node = "" if names is None else names.records.node
         self.saves = Saves(self.settling, listed, node) if share.sends_saves else None
+        self._share_saves = ShareSaves(self.settling)
         self.attempts = Attempts(
             share=share,
             scanner=self.scanner,
@@ -379,7 +381,7 @@ class SharedFolder:
 
     def _batches(self, ready: list[str], now: float) -> list[SaveBatch]:
         if self.saves is None:
-            return [SaveBatch([name]) for name in ready]
+            return self._share_saves.scanned(ready)
         batches = self.saves.scanned(ready, now)
         self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
         return batches

@@ -294,11 +294,15 @@ class Queries(MemberQueries):
         return Contacts(
             has_read_bucket=m.rules.settings.bucket is not None and m.bucket.has_loaded(),
             has_compared=m.anti_entropy.exchanges > 0,
-            is_settled=m.anti_entropy.is_settled() and not m.admission.waiting(),
+            is_settled=not self.is_comparing(),
             may_be_founder=m.signer.certificate.grant is None and m.membership.seeds_answered(),
             abilities={other.peer: other.facts.abilities for other in self.members() if other.peer != m.me},
             in_step=m.anti_entropy.in_step(),
         )
+
+    def is_comparing(self) -> bool:
+        """Return whether a comparison of catalogs is running, or its records are not all admitted."""
+        return not self._m.anti_entropy.is_settled() or bool(self._m.admission.waiting())
 
     def may_be_outdated(self) -> bool:
         """Return whether this node remembers members, but has heard no member or bucket since its start."""
