@@ -147,7 +147,8 @@ class Lifecycle:
         pull.from_bucket = self._availability.from_bucket(record)
         pull.reserves_source = self._backlog.turns.has_turn(record)  # Its trainer may delete it soon.
         self._slots.add(pull)
-        if self._inventory.holds_content(record):
+        pull.skipping = self._demand.skipping(record)
+        if self._inventory.holds_content(record) and not self._inventory.is_thin(record):
             # Only the metadata is new, so no chunk is transferred or copied.
             pull.phase = Phase.FINISHING
             return [self._finalising(record)]

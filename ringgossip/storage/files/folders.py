@@ -30,11 +30,13 @@ from pathlib import Path
 from threading import Event, RLock
 from typing import Final
 
+from ringgossip._base.bit_set import full_set
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.progress import advanced, advancing
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import (
+    GAP_PREFIX,
     MAX_FILES,
     TRAILER_BYTES,
     Entry,
@@ -45,6 +47,7 @@ from ringgossip.content.folders import (
 )
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
+from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions, Skipping
 from ringgossip.storage.files.disk import (
     PASSING,
     Handle,
@@ -305,10 +308,12 @@ class ArrivingFolder:
         listing: bytes,
         keep: Callable[[bytes], Pending[None]],
         older: OlderFolder | None = None,
+        skipping: Skipping | None = None,
     ) -> None:
         """Create or resume the folder at `top`. Raises `OSError`.
 
-        Files that are unchanged from `older` are reflinked or hard-linked, and use no extra space.
+        Files that are unchanged from `older` are reflinked or hard-linked, and use no extra space. No
+        space is set aside for those that the reader is `skipping`.
 
         `keep` stores the listing in the index and resets the set of synced chunks, because some of them are
         about to move; its result is ready once both are on disk. `listing` is what an earlier process passed
@@ -320,6 +325,7 @@ class ArrivingFolder:
         # chunks).
         self.linked: list[tuple[int, int, int]] = []
         self._top, self._manifest, self._older = top, manifest, older
+        self._skipping = skipping
         self._size, self._chunk_size = size, chunk_size = manifest.size, manifest.chunk_size
         self._early = top.with_suffix(".early")
         # The signature of each hard-linked file when we linked it, to detect later writes by other programs.
@@ -336,6 +342,9 @@ class ArrivingFolder:
             raise OSError(errno.ENOTDIR, "it exists and is not a folder", str(top))
         if listing:
             self._files = files = FolderFiles(top, read_listing(listing, size, chunk_size), _WRITE)
+            # An earlier attempt may have failed after `hide_incomplete`.
+            if (thin := as_stored(top, files.listing)).gaps is not None:
+                _rename_entries(top, thin, files.listing)
             files.linked.update(file for file, _, _ in files.listing.whole_chunks() if files.has_links(file))
             self._shared = {file: self._signature(files.listing, file) for file in files.linked}
             self.known.set()
@@ -369,6 +378,40 @@ class ArrivingFolder:
                         return write_at(fd, view, offset)
         assert self._files is not None
         return self._files.write_at(view, offset)
+
+    def _is_skipped(self, entry: Entry) -> bool:
+        return self._skipping is not None and self._skipping.has(entry.path)
+
+    def needed_chunks(self) -> int:
+        """Return the bit set of the chunks that are known to be needed. Raises `OSError`.
+
+        Until the listing is here, those are its own chunks. Call this once the last chunk has arrived.
+        """
+        everything = full_set(self._manifest.chunk_count)
+        if self._skipping is None or self.refusal:
+            return everything
+        if self._files is None:
+            start = max(0, self._size - TRAILER_BYTES)
+            with contextlib.suppress(ArtifactRefused):  # The trailer may begin in the chunk before.
+                start = listing_start(self._read(start), self._size)
+            return everything ^ full_set(start // self._chunk_size)
+        listing = self._files.listing
+        if not listing.may_have_gaps:
+            return everything
+        return listing.chunks_of(lambda number: not self._is_skipped(listing.published[number]))
+
+    def hide_incomplete(self, missing: int) -> None:
+        """Make this a thin copy, which lacks the files that have `missing` chunks. Raises `OSError`."""
+        assert self._files is not None
+        whole = self._files.listing
+        lacking = whole.files_in(missing)
+        for number in lacking - self._files.linked:  # A small file is only created by its first write.
+            with open_fd(self._top / whole.entries[number].path, _WRITE, 0o666) as fd:
+                os.ftruncate(fd, whole.entries[number].size)
+        thin = whole.lacking(lacking)
+        with self._lock:
+            _rename_entries(self._top, whole, thin)
+            self._files.listing = thin
 
     def apply_listing(self, is_written: Callable[[int, int], bool]) -> None:
         """Create the files once the listing has arrived. Raises `OSError`, and what `keep` raises.
@@ -420,7 +463,7 @@ class ArrivingFolder:
             elif entry.is_file and (not entry.size or entry.size >= listing.chunk_size):
                 # Smaller files are created on their first write.
                 with open_fd(path, _WRITE, 0o777 if entry.executable else 0o666) as fd:
-                    set_room_aside(fd, entry.size)
+                    (os.ftruncate if self._is_skipped(entry) else set_room_aside)(fd, entry.size)
         self._copy_staged(self._early_file, files)
         self._kept = self._keep(listing.packed)
         self._files = files
@@ -524,6 +567,29 @@ class ArrivingFolder:
                 self._early_file.close()
             if self._files is not None:
                 self._files.close()
+
+
+def as_stored(top: Path, listing: Listing) -> Listing:
+    """Return the listing of our copy at `top`, which differs from the published one if the copy is thin."""
+    lacking = set()
+    with contextlib.suppress(OSError), os.scandir(top) as entries:
+        numbers = (found.name[len(GAP_PREFIX) :] for found in entries if found.name.startswith(GAP_PREFIX))
+        lacking = {int(number) for number in numbers if number.isdecimal()}
+    if not lacking or not listing.may_have_gaps:
+        return listing
+    return listing.lacking({number for number in lacking if number < len(listing.entries)})
+
+
+def _rename_entries(top: Path, old: Listing, new: Listing) -> None:
+    """Give the files of a folder the paths that another listing of the same stream has for them."""
+    for folder in _folders(top, new):
+        folder.mkdir(mode=0o777, exist_ok=True)
+    for before, after in zip(old.entries, new.entries, strict=True):
+        if before != after:
+            (top / before.path).rename(top / after.path)
+    for folder in sorted(set(_folders(top, old)) - set(_folders(top, new)), reverse=True):
+        with contextlib.suppress(FileNotFoundError):
+            folder.rmdir()
 
 
 def staging_path(part: Path) -> Path:
@@ -639,9 +705,10 @@ def rename_folder(source: Path, target: Path) -> None:
 # --- inspecting an existing folder ----------------------------------------------------------------
 
 
-def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
+def scan(top: Path, excluded: InnerExclusions = NOTHING_EXCLUDED) -> Iterator[tuple[Entry, os.stat_result]]:
     """Yield every file, symlink and empty folder below `top`, in any order.
 
+    What is `excluded` is not examined, and the symlinks to it are left out too.
     Raises `ArtifactRefused` for an entry that cannot be published, and `OSError`.
     """
     pending, count = [""], 0
@@ -652,6 +719,8 @@ def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
             for found in entries:
                 empty = False
                 path = f"{below}{found.name}"
+                if excluded.exclude and _is_excluded(top, path, found, excluded):
+                    continue
                 state = found.stat(follow_symlinks=False)
                 advanced()
                 if stat.S_ISDIR(state.st_mode):
@@ -668,6 +737,23 @@ def scan(top: Path) -> Iterator[tuple[Entry, os.stat_result]]:
                     raise ArtifactRefused(f"{top / path} is not a regular file, folder or symlink")
         if empty and below:
             yield Entry(below[:-1], is_folder=True), (top / below).lstat()
+
+
+def _is_excluded(top: Path, path: str, found: os.DirEntry[str], excluded: InnerExclusions) -> bool:
+    if excluded.has(path):
+        return True
+    return found.is_symlink() and excluded.has(os.path.relpath(os.path.realpath(found), top.resolve()))
+
+
+def excluded_files(top: Path, excluded: InnerExclusions) -> dict[str, os.stat_result]:
+    """Return the regular files that `scan` leaves out, as far as they can be read."""
+    files = {}
+    for folder, _, names in os.walk(top) if excluded.exclude else ():
+        for path in filter(excluded.has, (os.path.relpath(f"{folder}/{name}", top) for name in names)):
+            with contextlib.suppress(OSError):
+                if stat.S_ISREG((state := (top / path).lstat()).st_mode):
+                    files[path] = state
+    return files
 
 
 def _target(top: Path, path: str) -> str:
@@ -694,13 +780,16 @@ def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
 
 
 def list_source(
-    top: Path, chunk_size: int, secrets: dict[str, str] | None = None
+    top: Path,
+    chunk_size: int,
+    excluded: InnerExclusions = NOTHING_EXCLUDED,
+    secrets: dict[str, str] | None = None,
 ) -> tuple[Listing, list[Signature]]:
     """Like `list_folder`, for a user's folder that is to be published.
 
     Its secrets, and the symlinks to them, are left out, and added to `secrets` as path -> reason.
     """
-    found = dict(scan(top))
+    found = dict(scan(top, excluded))
     reasons = {entry.path: secret_inside(top, entry.path, entry.size) for entry in found if entry.is_file}
     reasons = {path: why for path, why in reasons.items() if why}
     if reasons:
