@@ -41,6 +41,7 @@ PARTS = {
         "python-api": "the client and the embedded peer",
         "file-kinds-and-metadata": "what is checked, and how to add a kind",
         "folder-rules": "when a file is published and delivered",
+        "your-own-files": "leftovers, and files in the way of a delivery",
         "mirror-rules": "how saves are inferred, sent and replaced",
         "duplicate-rules": "what dedupe leaves out",
         "sqlite": "locks, tight disks and deleted games",
