@@ -11,6 +11,7 @@ two things:
 from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
+from ringgossip.content.saves import MAX_SAVE_FILES
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.sharing.settling import Seen, Settling
 
@@ -42,7 +43,7 @@ class ShareSaves:
         batches = []
         for name in ready:
             member = self._members.get(name)
-            if member is None:
+            if member is None or len(folders[member.folder]) > MAX_SAVE_FILES:
                 batches.append(SaveBatch([name]))
             elif member.folder in finished:
                 finished.remove(member.folder)
