@@ -58,6 +58,7 @@ MAX_SEQUENCE: Final = 2**53 - 1  # The largest integer that JSON represents exac
 MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
+NO_SIGNATURE: Final = bytes(SIGNATURE_BYTES)  # It never verifies, so no catalog admits a record that has it.
 JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON Lines
 # Databases mark their epoch with the same key.
 EPOCH: Final = JSONL_EPOCH
@@ -441,6 +442,11 @@ class Record:
     def is_routine(self) -> bool:
         """Whether it only continues a live file, and is not gossiped (`protocol/live_updates/`)."""
         return self.attrs.anchor != 0 and KINDS[self.kind].live
+
+    @property
+    def is_preview(self) -> bool:
+        """Whether it is unsigned, and describes a file of an unfinished save (`protocol/previews.py`)."""
+        return self.signature == NO_SIGNATURE
 
     @property
     def is_folder(self) -> bool:

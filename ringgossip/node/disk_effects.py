@@ -47,6 +47,7 @@ from ringgossip.protocol.core import (
     SendLocation,
     SendPages,
     SendPledges,
+    TakeOverPreview,
     VerifyCopy,
     VerifyRecords,
 )
@@ -121,6 +122,7 @@ class DiskEffects:
             FindPages: self.find_pages,
             BeginPartial: self.begin_partial,
             ChooseChunks: self.choose_chunks,
+            TakeOverPreview: self.take_over_preview,
             Abandon: self.abandon,
             Finalise: self.finalise,
             Drop: self.drop,
@@ -299,11 +301,17 @@ class DiskEffects:
                 self._queues.setdefault(root, (self._queues[earlier][0], 0))
         if effect.record.size > TINY_BYTES:
             self._partials[root] = effect.record.key
+
+        def refused(reason: str) -> list[Effect]:
+            if effect.record.is_preview:
+                return self._host.core.rejected(effect.record, reason, False, _now())
+            return self._host.core.reserve_refused(root, reason, _now())
+
         self._submit_in_order(
             root,
             lambda: (self._store.reserve(effect.record, is_backup), self._store.older(effect.record)),
             lambda found: self._host.core.reserved(root, found[0], _now(), found[1]),
-            lambda reason: self._host.core.reserve_refused(root, reason, _now()),
+            refused,
             effect.record.size <= TINY_BYTES,
         )
 
@@ -345,6 +353,13 @@ class DiskEffects:
             lambda: self._store.still_needed(record.root),
             lambda needed: self._host.core.chunks_chosen(record.root, needed, _now()),
             lambda reason: self._host.core.rejected(record, reason, False, _now()),
+        )
+
+    def take_over_preview(self, effect: TakeOverPreview) -> None:
+        """Store that a partial file is now that of a signed version."""
+        record = effect.record
+        self._submit_in_order(
+            record.root, lambda: self._store.take_over_preview(record), lambda _: [], self._error_effects
         )
 
     def _copy(self, root: bytes, copying: int) -> None:

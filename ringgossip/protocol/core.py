@@ -31,6 +31,7 @@ results of slow effects come back as inputs of `PeerCore`:
     BeginPartial(record, m)      partial_ready(root, have, copying, now), then while `copying` is not empty:
                                  chunks_copied(root, copied, failed, now)
     ChooseChunks(record)         chunks_chosen(root, those needed next, now) | rejected(record, ...)
+    TakeOverPreview(record)      (no result; a preview's failed `Reserve` is answered with `rejected`)
     Finalise(record, ...)        finalised(record, path, now, gaps) | rejected(record, reason, final, now):
                                  `final` if the content is at fault rather than the disk
     (a held copy is damaged)     copy_lost(record, reason, now, whether the user deleted its source)
@@ -267,6 +268,13 @@ class PersistCertificate:
 @frozen
 class Reserve:
     """Reserve space for a whole new file. The result includes the manifest if it is already on disk."""
+
+    record: Record
+
+
+@frozen
+class TakeOverPreview:
+    """Note that the partial file of a preview, if one is open, now belongs to this signed version."""
 
     record: Record
 
@@ -514,6 +522,7 @@ Effect = (
     | Reserve
     | FindPages
     | ChooseChunks
+    | TakeOverPreview
     | BeginPartial
     | Abandon
     | Finalise

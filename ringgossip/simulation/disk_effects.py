@@ -293,6 +293,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     core.FindPages: DiskEffects._find_pages,
     core.BeginPartial: DiskEffects._begin_partial,
     core.ChooseChunks: DiskEffects._choose_chunks,
+    core.TakeOverPreview: lambda *_: None,  # Only shared folders make previews, and none is simulated.
     core.Abandon: lambda effects, effect: effects.disk.abandon(effect.root, effect.keep),
     core.Finalise: DiskEffects._finalise,
     core.Drop: DiskEffects._drop,

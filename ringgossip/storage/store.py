@@ -187,6 +187,8 @@ class Store:
         self.data = layout.data  # with symlinks resolved
         self.save_stop_reason = layout.save_stop_reason
         self.discard = unsigned.discard
+        self.serve_preview = unsigned.serve_preview
+        self.end_preview = unsigned.end_preview
         self.disclose = self._holdings.undisclosed.discard
         self.temporary_path = self._publishing.temporary_path
         self.has_lines = self._publishing.has_lines
@@ -196,6 +198,7 @@ class Store:
         self.secure = self._publishing.private_copies.secure
         self.copy_local = self._receiving.copy
         self.abandon = self._receiving.abandon
+        self.take_over_preview = self._receiving.take_over_preview
         self.release_reserve_if_short = reserve.release_if_short
         self.unfinished = self._spares.unfinished
         self.discard_unfinished = self._spares.discard

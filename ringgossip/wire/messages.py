@@ -418,6 +418,14 @@ class HistoryList(Message):
     last: bool
 
 
+@frozen
+class Preview(Message):
+    """The unsigned record of a file that the sender expects to publish; with `ended`, it no longer does."""
+
+    record: Packed
+    ended: bool
+
+
 MAX_VERSIONS_WANTED = 500  # as many as one `Records` carries
 
 
@@ -969,6 +977,7 @@ MESSAGES: dict[int, type[Message]] = {
     75: WallClock,
     76: VersionsWanted,
     77: EarlierOffer,
+    78: Preview,
     80: VerifyWanted,
     81: Verified,
     90: StreamsWanted,

@@ -51,6 +51,7 @@ class Saves:
         self._earlier = EarlierSaves(settling, changes, unsent, learner)
         self._holds = Holds(settling, changes, unsent, learner)
         self._schedule = Schedule(settling, changes, unsent, learner.expected)
+        self.worth_a_preview = self._schedule.worth_a_preview
         self.last_published = Save()
         self.held: dict[str, str] = {}  # name -> reason, for `status`
 
@@ -66,6 +67,11 @@ class Saves:
     def waiting(self) -> dict[str, str]:
         """Name -> reason, for the files of a save that cannot be sent yet."""
         return self._schedule.waiting
+
+    def is_due(self, name: str) -> bool:
+        """Return whether a file of a save is still to be published, and nothing keeps it on this machine."""
+        unsent = self._unsent
+        return name in unsent.saves and unsent.is_due(name) and not unsent.was_refused(name)
 
     def scanned(self, ready: list[str], now: float, examined: Iterable[str] | None = None) -> list[SaveBatch]:
         """Process one scan, and return the batches to publish now.

@@ -23,6 +23,7 @@ from itertools import chain, filterfalse
 from typing import Final
 
 from ringgossip._base.text import names_text
+from ringgossip.content.checkpoints import last_file
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, by_checkpoint
@@ -32,6 +33,7 @@ from ringgossip.folders.sharing.reading import Reading
 from ringgossip.folders.sharing.settling import Settling
 
 _MAX_LOG_BYTES: Final = 64 << 20  # A log is copied for each save. A larger one waits until it settles.
+PREVIEW_FROM: Final = 8 << 20  # bytes. A smaller file arrives soon enough after its save.
 _MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
 
 
@@ -78,6 +80,25 @@ class Schedule:
                 self._changes.histories[name].rewrites = 0
         parts = (part for batch in batches for part in by_checkpoint(batch))
         return [*parts, *(SaveBatch([name]) for name in alone)]
+
+    def worth_a_preview(self, now: float) -> list[str]:
+        """Return the large files of the waiting save that seem finished, and so may travel ahead of it."""
+        seen = self._settling.seen
+        without_writer = self._settling.scanner.without_writer
+        large = (name for name in self.waiting if seen[name].signature.size >= PREVIEW_FROM)
+        quiet = (name for name in large if now >= seen[name].since + QUIET_SECONDS and not seen[name].busy)
+        # A wrong guess costs only bandwidth, so the lack of a writer counts whatever the entry's settings.
+        closed = (name for name in quiet if name in without_writer or self._changes.is_closed(name))
+        return list(filterfalse(self._may_get_files, closed))
+
+    def _may_get_files(self, name: str) -> bool:
+        """Return whether a name is a folder that lacks its last file, or whose save lacks a usual one."""
+        if not name.endswith("/"):
+            return False
+        last = self._settling.share.complete or last_file(name)
+        if last and name + last not in self._settling.scanner.paths_of(name):
+            return True
+        return bool(self._expected.missing_from(self._unsent.current.shape))
 
     def _may_try(self, names: Iterable[str], now: float) -> bool:
         return all(self._settling.may_try(name, now) for name in names)

@@ -143,6 +143,11 @@ class Attempts:
         self.settling.try_again(name)
         return str(outcome).replace(str(path), "it") if isinstance(outcome, Exception) else ""
 
+    def as_part_of_save(self, name: str, signature: Signature) -> Publication:
+        """Return how a file will be read and checked when its save is published."""
+        what = self._publication(name, signature, None, None, (), is_link=False, in_batch=False)
+        return replace(what, reading=what.reading._replace(finished=(signature.size, signature.mtime)))
+
     def _publication(
         self,
         name: str,

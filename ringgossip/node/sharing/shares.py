@@ -32,6 +32,7 @@ from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.former_folders import DroppedFolders
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.previews import FolderPreviews
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import ignored_by_all
 from ringgossip.node.sharing.scans import may_keep_listing, needs_whole_scans
@@ -253,6 +254,7 @@ class Shares:
             new_tree=partial(self._new_tree, share.folder, nursery)
             if may_keep_listing(share, engine.config.share)
             else None,
+            previews=None if KINDS[share.kind].live else FolderPreviews(engine, self._publisher, readers),
             renames=self._renames_of(share, nursery),
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
         )

@@ -42,6 +42,7 @@ from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.file_formats import DATABASES
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.previews import FolderPreviews
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
@@ -87,6 +88,7 @@ class SharedFolder:
         copies: SharedCopies | None = None,
         renames: RenamedGames | None = None,
         new_tree: Callable[[], Tree] | None = None,
+        previews: FolderPreviews | None = None,
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
@@ -147,6 +149,7 @@ class SharedFolder:
         if renames is not None:
             renames.add_entry(self.settling)
         self._new_tree = new_tree
+        self._previews = previews
         self._touches = Touches()
         self._listen()
         self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
@@ -200,6 +203,8 @@ class SharedFolder:
                 is_first = False
                 await self._first_scan(scan.found, now)
             absent = await self._queue_finished(scan, backlog, now, is_extra=is_extra)
+            if self._previews is not None and self.saves is not None:
+                self._previews.scanned(self.saves, self.attempts, nursery, now)
             self.settling.scanned_at, self._sweep = started, scan.sweep
             await self._follow_up(scan, absent, nursery)
             self._scanned.set()

@@ -54,6 +54,12 @@ class DownloadBacklog:
         self.unserved = Unserved()
         self.invalid: dict[bytes, str] = {}  # record hash -> why its content was rejected
 
+    def has_content(self, preview: Record) -> bool:
+        """Return whether the version that a preview has announced waits for a slot or a source."""
+        parked = self.unserved.get(preview.key)
+        record = self.queue.get(preview.key) if parked is None else parked.record
+        return record is not None and record.root == preview.root
+
     def remove(self, key: ArtifactKey) -> None:
         """Forget an artifact that waits for a slot, a retry or a source."""
         self._dequeue(key)

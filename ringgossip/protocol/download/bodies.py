@@ -180,6 +180,9 @@ class Bodies:
         self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
     ) -> Out:
         """Handle a chunk that could not be written to the local disk."""
+        source = self._scheduler.sources.get(peer)
+        if source is not None and request not in source.requests:
+            return []  # Its download was stopped, and another of this content may have begun since.
         self._scheduler.failed(peer, request, root, index)
         pull = self._slots.by_root.get(root)
         # Ignore a duplicate chunk that arrives while the version is being finalised.

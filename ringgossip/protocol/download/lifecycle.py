@@ -9,6 +9,8 @@
   holder serves must not keep its slot.
 - A shard waits while its model's earlier save is being downloaded. On a slow link each shard would otherwise
   skip other saves, and they would never make a whole one.
+- The download of a preview (`protocol/previews.py`) goes on as that of its signed version, once that has its
+  turn. It is never parked or retried.
 - An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
   an artifact that it may not read, have us complete that from our own or other copies, and read it back as
   its own. So the manifest's top page, which the root does not reveal, must come from the origin, or from a
@@ -16,6 +18,7 @@
 """
 
 from collections.abc import Callable
+from operator import attrgetter
 
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import Record
@@ -24,7 +27,7 @@ from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
-from ringgossip.protocol.core import Abandon, Emit, Finalise, Out, Reserve
+from ringgossip.protocol.core import Abandon, Emit, Finalise, Out, Reserve, TakeOverPreview
 from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.download_queue import QueueEntry
 from ringgossip.protocol.download.pull import ASKING, Phase, Pull
@@ -105,16 +108,19 @@ class Lifecycle:
             postponed.append(entry)
             return []
         same_root = self._slots.by_root.get(record.root)
+        if same_root is not None and self._is_preview_of(same_root, record):
+            return self._take_over(same_root, record, entry[4], now)
         if same_root is not None and not self._gives_way(same_root, record, now):
             postponed.append(entry)  # The same content is being downloaded under another name.
             return []
         out: Out = []
         if same_root is not None:
             out += self._stop(same_root, True, now)
-            self._backlog.enqueue(same_root.record, now)
+            if not same_root.record.is_preview:
+                self._backlog.enqueue(same_root.record, now)
         verdict = self._demand.may_receive(record)
         if verdict:
-            out += self._start(record, entry[4], now)
+            out += self.start(record, entry[4], now)
         elif isinstance(verdict, Refusal):
             # The policy refuses this version for now, and calls `want` again once it is allowed.
             out += _stalled(record, verdict.sentence)
@@ -125,7 +131,7 @@ class Lifecycle:
         partners = partners_of(record)
         if index is None and not partners:
             return False
-        by_author = (pull for pull in self._slots.by_root.values() if pull.record.origin == record.origin)
+        by_author = (pull for pull in self._slots.by_key.values() if pull.record.origin == record.origin)
         if partners:
             related = [pull for pull in by_author if pull.record.name in partners]
         else:
@@ -141,7 +147,35 @@ class Lifecycle:
         answering = (source for source in sources if now >= source.slow_until)
         return max([pull.last_progress, *(source.last_progress for source in answering)])
 
-    def _start(self, record: Record, urgency: float, now: float) -> Out:
+    def _is_preview_of(self, pull: Pull, record: Record) -> bool:
+        """Return whether a download is of this version's preview, and has fetched what the version needs."""
+        preview = pull.record
+        if not preview.is_preview or self._availability.from_bucket(record):
+            return False
+        identity = attrgetter("key", "signer", "size", "chunk_size")
+        return identity(preview) == identity(record) and pull.skipping == self._demand.skipping(record)
+
+    def _take_over(self, pull: Pull, record: Record, urgency: float, now: float) -> Out:
+        """Make the download of a preview that of its signed version. Its open requests stay valid."""
+        self._slots.remove(pull)
+        pull.record = record
+        pull.urgency = urgency
+        pull.rank = self._demand.rank(record, pull.lane)
+        pull.reserves_source = self._backlog.turns.has_turn(record)
+        pull.last_progress = pull.search_at = now
+        self._slots.add(pull)
+        out = [*self.delete_partials(self._backlog.quotas.charge_download(record)), TakeOverPreview(record)]
+        if pull.phase is not Phase.PULLING:
+            return out
+        self._inventory.partial[pull.root] = (record, pull.have)
+        out.append(Emit(pull.started_event()))
+        if pull.complete and not pull.is_choosing:
+            pull.phase = Phase.FINISHING
+            out.append(self._finalising(record))
+        return out
+
+    def start(self, record: Record, urgency: float, now: float) -> Out:
+        """Begin a download by reserving its space."""
         lane = self._demand.lane(record)
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.from_bucket = self._availability.from_bucket(record)
@@ -157,6 +191,8 @@ class Lifecycle:
                 self._availability.name_of(peer) == record.origin
                 or self._availability.confirmed(peer, record)
             )
+        if record.is_preview:
+            return [Reserve(record)]
         return [*self.delete_partials(self._backlog.quotas.charge_download(record)), Reserve(record)]
 
     def settle_lane(self, pull: Pull) -> None:
@@ -178,6 +214,8 @@ class Lifecycle:
         page verifies. A record whose origin does not prove that it has the content yields too. So does one
         whose holders send nothing: they must not hold up another author's equal file.
         """
+        if pull.record.is_preview:
+            return True
         is_idle = pull.phase in ASKING and not pull.copying and now >= pull.last_progress + STALLED
         holders_of = self._availability.holders
         if is_idle and not set(holders_of(record)) <= set(holders_of(pull.record)):
@@ -229,6 +267,12 @@ class Lifecycle:
         """Stop a download and start the next; `keep` keeps its verified chunks."""
         return self._stop(pull, keep, now) + self.advance(now)
 
+    def drop_preview(self, pull: Pull, now: float) -> Out:
+        """Stop the download of a preview, and delete its chunks unless a queued version will use them."""
+        # Until we open the partial file, any that has this root is from another, interrupted download.
+        has_file = pull.phase in (Phase.PREPARING, Phase.PULLING)
+        return self._stop(pull, not has_file or self._backlog.has_content(pull.record), now)
+
     def _stop(self, pull: Pull, keep: bool, now: float) -> Out:
         out: Out = [Abandon(pull.root, keep)]
         out += self._search.withdraw_interest(pull)
@@ -260,6 +304,8 @@ class Lifecycle:
         if pull.phase not in ASKING or pull.asked or pull.pages_asked or pull.copying or pull.newer:
             return []
         record = pull.record
+        if record.is_preview:
+            return []
         excluded = self._availability.exclusions(self._availability.holders(record), record)
         if now < pull.last_progress + (timeout if self._backlog.queue or excluded else STALLED):
             return []
@@ -290,6 +336,8 @@ class Lifecycle:
 
     def retry_later(self, pull: Pull, reason: str, now: float) -> Out:
         """Stop a download that failed on the local disk, and schedule a retry."""
+        if pull.record.is_preview:
+            return self.drop_preview(pull, now)
         key, record = pull.record.key, pull.newer or pull.record
         pull.newer = None
         out: Out = [
@@ -300,6 +348,8 @@ class Lifecycle:
 
     def refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
         """Stop a download whose content is invalid, and do not retry it."""
+        if pull.record.is_preview:
+            return self.drop_preview(pull, now)
         out = self._backlog.backoff.clear(pull.record.key)
         out += self.delete_partials(self._backlog.quotas.refund_download(pull.record.key))
         return [*out, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]

@@ -9,8 +9,17 @@ from collections.abc import Callable
 from ringgossip._base.bit_set import without
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
-from ringgossip.events import TransferStarted
-from ringgossip.protocol.core import BeginPartial, BucketNeeded, ChooseChunks, Emit, Finalise, FindPages, Out
+from ringgossip.protocol.core import (
+    NEVER,
+    BeginPartial,
+    BucketNeeded,
+    ChooseChunks,
+    Emit,
+    Finalise,
+    FindPages,
+    Out,
+    Reserve,
+)
 from ringgossip.protocol.download.backlog import DownloadBacklog
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.pull import Phase, Pull
@@ -73,9 +82,14 @@ class Phases:
         return out + self._search.add_holders(pull, now) + self._scheduler.fill(now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> Out:
-        """Handle a failed space reservation by scheduling a retry."""
+        """Handle a failed space reservation by scheduling a retry, for which the previews make room."""
         pull = self._slots.by_root.get(root)
-        return [] if pull is None else self._lifecycle.retry_later(pull, reason, now)
+        if pull is None:
+            return []
+        out: Out = []
+        for preview in list(self._slots.previews.values()):
+            out += self._lifecycle.drop_preview(preview, now)
+        return out if pull.record.is_preview else out + self._lifecycle.retry_later(pull, reason, now)
 
     def bucket_manifest(self, record: Record, manifest: Manifest, now: float) -> Out:
         """Handle a manifest from the bucket. It is stored with this very record, which is proof enough."""
@@ -134,8 +148,7 @@ class Phases:
         record = pull.record
         self._inventory.partial[root] = (record, pull.have)
         self._inventory.chunks_at_peers[root] = pull.holders
-        missing = pull.count - pull.have.count
-        out: Out = [Emit(TransferStarted(record.key.text, record.sequence, record.size, missing))]
+        out: Out = [] if record.is_preview else [Emit(pull.started_event())]
         if pull.from_bucket:
             out += self._fetch_from_bucket(pull)
         elif not pull.complete or pull.skipped:
@@ -183,6 +196,9 @@ class Phases:
         return self._finalise(pull, now)
 
     def _finalise(self, pull: Pull, now: float) -> Out:
+        if pull.record.is_preview:
+            pull.search_at = NEVER
+            return self._scheduler.fill(now)  # It stays open, and serves other readers.
         pull.phase = Phase.FINISHING
         return [self._finalising(pull.record), *self._scheduler.fill(now)]
 
@@ -202,6 +218,8 @@ class Phases:
 
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> Out:
         """Handle a failure to finalise; `final` means that the content is invalid, so there is no retry."""
+        if record.is_preview:
+            return self._preview_failed(record, reason, now)
         pull = self._slots.by_key.get(record.key)
         if pull is None or pull.record != record:
             return []
@@ -210,3 +228,12 @@ class Phases:
             if final
             else self._lifecycle.retry_later(pull, reason, now)
         )
+
+    def _preview_failed(self, preview: Record, reason: str, now: float) -> Out:
+        """Handle the store's refusal of a preview, whose signed version may have taken over meanwhile."""
+        pull = self._slots.by_root.get(preview.root)
+        if pull is None or pull.phase is Phase.FINISHING:
+            return []
+        if pull.phase is Phase.RESERVING and pull.record != preview:
+            return [Reserve(pull.record)]  # It may use space that a preview may not.
+        return self._lifecycle.retry_later(pull, reason, now)

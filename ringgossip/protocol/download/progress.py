@@ -25,13 +25,13 @@ class DownloadProgress:
         """Return the artifacts that are receiving chunks, whose earlier errors are therefore obsolete."""
         return [
             pull.record.key.text
-            for pull in self._slots.by_root.values()
+            for pull in self._slots.by_key.values()
             if pull.phase is Phase.PULLING and pull.bytes_received and not pull.stall_reported
         ]
 
     def missing(self) -> int:
         """Return how many wanted versions are not complete here."""
-        return len(self._slots.by_root) + self.waiting()
+        return len(self._slots.by_key) + self.waiting()
 
     def waiting(self) -> int:
         """Return how many wanted versions have no download slot."""
@@ -41,10 +41,10 @@ class DownloadProgress:
         """Return how many versions are queued while every slot is stalled, and the oldest of those pulls."""
         if (
             self._backlog.queue
-            and self._slots.by_root
-            and all(pull.stall_reported for pull in self._slots.by_root.values())
+            and self._slots.by_key
+            and all(pull.stall_reported for pull in self._slots.by_key.values())
         ):
-            return len(self._backlog.queue), next(iter(self._slots.by_root.values()))
+            return len(self._backlog.queue), next(iter(self._slots.by_key.values()))
         return None
 
     def refused(self) -> list[tuple[float, Record, str]]:
@@ -57,7 +57,7 @@ class DownloadProgress:
 
     def lacked(self) -> Iterator[tuple[Record, int]]:
         """Yield every wanted version that is incomplete, with its remaining bytes."""
-        for pull in self._slots.by_root.values():
+        for pull in self._slots.by_key.values():
             yield pull.record, pull.record.size - pull.bytes_done()
         for record in (
             *self._backlog.queue.records(),
@@ -93,7 +93,7 @@ class DownloadProgress:
             return "It comes after another checkpoint of its series: the newest goes first."
         if (importer := self._backlog.deferrals.importer_of(key)) is not None:
             return f"It comes from {self._availability.name_of(importer)}, which fetches it for this zone."
-        pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_reported]
+        pulls = [pull for pull in self._slots.by_key.values() if not pull.stall_reported]
         before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
         size = record.size + sum(ahead.size for ahead in before) - sum(pull.bytes_done() for pull in pulls)
         turn = f"after {files_text(ahead.kind for ahead in before)}" if before else "next"
@@ -123,7 +123,7 @@ class DownloadProgress:
             return pull.awaits_disk
         if key not in self._backlog.queue or self._backlog.queue.is_deferred(key):
             return False
-        pulls = self._slots.by_root.values()
+        pulls = self._slots.by_key.values()
         return 2 * sum(pull.awaits_disk for pull in pulls) > len(pulls)
 
     def why_unserved(self, record: Record) -> str:

@@ -9,6 +9,7 @@ from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
+from ringgossip.events import TransferStarted
 from ringgossip.filters import Skipping
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER
@@ -181,6 +182,11 @@ class Pull:
         self.phase = Phase.PULLING
         self.last_progress = now
         self.meter.restart(now)
+
+    def started_event(self) -> TransferStarted:
+        """Return the event that says how many chunks are missing."""
+        record = self.record
+        return TransferStarted(record.key.text, record.sequence, record.size, self.count - self.have.count)
 
     @property
     def awaits_disk(self) -> bool:

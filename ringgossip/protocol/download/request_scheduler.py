@@ -235,6 +235,12 @@ class RequestScheduler:
             if pull.count > 1
             or (pull.phase in ASKING and not pull.pages_asked and (not pull.asked or len(pull.holders) > 1))
         ]
+        if any(pull.record.is_preview for pull in pulls):
+            # On a slow link, a preview of the next checkpoint would take bandwidth from the current one.
+            busy_kinds = {pull.record.kind for pull in pulls if _holds_previews_back(pull)}
+            pulls = [
+                pull for pull in pulls if not (pull.record.is_preview and pull.record.kind in busy_kinds)
+            ]
         pulls.sort(key=_rank)
         if now >= self._boost_at and pulls and pulls[-1].rank > pulls[0].rank:
             waiting = [pull for pull in pulls if pull.phase is Phase.PULLING and pull.needed]
@@ -706,6 +712,10 @@ class RequestScheduler:
                 # Cancel the reassigned chunks, so that the source does not send them if it recovers.
                 out.append(Send(source.peer, CancelChunks(pending.request, tuple(movable)), LINK))
         return out
+
+
+def _holds_previews_back(pull: Pull) -> bool:
+    return pull.phase is not Phase.FINISHING and not pull.stall_reported and not pull.record.is_preview
 
 
 # --- source selection ------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 `active` sets the number of slots. Tiny downloads share one, stalled downloads take none, and urgent ones get
 extra slots. Small updates have as many slots again, so that twelve first copies do not stop all new games.
+A preview takes no slot.
 """
 
 from collections import Counter
@@ -26,8 +27,9 @@ class Slots:
     def __init__(self, settings: DownloadSettings, queue: DownloadQueue) -> None:
         self._settings = settings
         self._queue = queue
-        self.by_root: dict[bytes, Pull] = {}
-        self.by_key: dict[ArtifactKey, Pull] = {}
+        self.by_root: dict[bytes, Pull] = {}  # all downloads
+        self.by_key: dict[ArtifactKey, Pull] = {}  # those of signed versions
+        self.previews: dict[bytes, Pull] = {}  # the others, by root
         self._active: dict[str, int] = {}  # downloads per kind
         self._ranks: Counter[int] = Counter()  # downloads per rank
         self._tiny = 0  # number of tiny downloads
@@ -35,7 +37,11 @@ class Slots:
 
     def add(self, pull: Pull) -> None:
         """Give a download a slot."""
-        self.by_root[pull.root] = self.by_key[pull.record.key] = pull
+        self.by_root[pull.root] = pull
+        if pull.record.is_preview:
+            self.previews[pull.root] = pull
+            return
+        self.by_key[pull.record.key] = pull
         self._ranks[pull.rank] += 1
         if pull.record.size <= TINY_BYTES:
             self._tiny += 1
@@ -44,6 +50,8 @@ class Slots:
     def remove(self, pull: Pull) -> None:
         """Free a download's slot."""
         del self.by_root[pull.root]
+        if self.previews.pop(pull.root, None):
+            return
         del self.by_key[pull.record.key]
         self._ranks[pull.rank] -= 1
         if pull.record.size <= TINY_BYTES:
@@ -54,22 +62,23 @@ class Slots:
 
     def set_rank(self, pull: Pull, rank: int) -> None:
         """Change a download's priority."""
-        self._ranks[pull.rank] -= 1
-        self._ranks[rank] += 1
+        if not pull.record.is_preview:
+            self._ranks[pull.rank] -= 1
+            self._ranks[rank] += 1
         pull.rank = rank
 
     def count_stalled(self) -> None:
         """Count the stalled downloads again."""
-        self._stalled = sum(pull.stall_reported for pull in self.by_root.values())
+        self._stalled = sum(pull.stall_reported for pull in self.by_key.values())
 
     def has_room(self, kind: str) -> bool:
         """Return whether the next download of this kind may start."""
         most, first = self._settings.active, self._queue.first_rank(kind)
         if first is not None and is_rank_of_update(first) and self._updates(up_to=first) < most:
-            return len(self.by_root) < self._max_open() + most
+            return len(self.by_key) < self._max_open() + most
         if self.has_regular_slot():
             return True
-        if first is None or len(self.by_root) >= self._max_open() or self._moving() >= most + _OVERTAKING:
+        if first is None or len(self.by_key) >= self._max_open() or self._moving() >= most + _OVERTAKING:
             return False
         # A download gets an extra slot if none of its kind is running, or if it is more urgent than one that
         # is.
@@ -79,7 +88,7 @@ class Slots:
 
     def has_regular_slot(self) -> bool:
         """Return whether any download may start, whatever its rank."""
-        return len(self.by_root) < self._max_open() and self._moving() < self._settings.active
+        return len(self.by_key) < self._max_open() and self._moving() < self._settings.active
 
     def _updates(self, up_to: float = inf) -> int:
         """Return the number of running updates, up to this rank."""
@@ -87,7 +96,7 @@ class Slots:
 
     def _moving(self) -> int:
         """Return how many of the regular and extra slots are taken."""
-        taken = len(self.by_root) - self._stalled
+        taken = len(self.by_key) - self._stalled
         updates = min(self._updates(), self._settings.active)
         if self._tiny_ones_share():
             sharing = max(0, self._tiny - updates)  # The updates may be tiny too.

@@ -108,6 +108,8 @@ class SourceAvailability:
 
     def report_stall(self, pull: Pull) -> Out:
         """Emit `TransferStalled` with its cause, once per stall."""
+        if pull.record.is_preview:
+            return []
         if pull.stall_reported or (pull.from_bucket and pull.copying):  # The bucket has its own timeouts.
             return []
         pull.stall_reported = True

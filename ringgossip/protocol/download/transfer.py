@@ -46,6 +46,10 @@ from ringgossip.wire.messages import Interest
 _SMALL_CHUNK, _MAX_SMALL = 2**16, 2**21
 
 
+def _has_too_many_chunks(record: Record) -> bool:
+    return record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MAX_SMALL
+
+
 class Transfer:
     """Takes what we want, changes of links, and time. Its parts take the other inputs of a download."""
 
@@ -179,6 +183,8 @@ class Transfer:
             finalising=finalising,
             is_requested=is_requested,
         )
+        self.drop_preview = lifecycle.drop_preview
+        self.is_content_wanted = backlog.has_content
         self.phases = phases = Phases(
             inventory=inventory,
             slots=slots,
@@ -215,7 +221,7 @@ class Transfer:
         record = surviving
         if record.hash in self.backlog.invalid or self._holds_enough(record, now):
             return []
-        if record.chunk_size < _SMALL_CHUNK and chunk_count(record.size, record.chunk_size) > _MAX_SMALL:
+        if _has_too_many_chunks(record):
             return self.backlog.reject(record, f"it has too many chunks of only {record.chunk_size} bytes")
         pull = self._slots.by_key.get(record.key)
         if pull is not None:
@@ -260,6 +266,12 @@ class Transfer:
             return True
         failed = self.backlog.backoff.get(record.key)
         return failed is not None and (failed == record or failed.sequence > record.sequence)
+
+    def start_preview(self, preview: Record, now: float) -> Out:
+        """Download a preview (`protocol/previews.py`), unless its content or its artifact is under way."""
+        if preview.root in self._slots.by_root or self.wanted(preview.key) or _has_too_many_chunks(preview):
+            return []
+        return self._lifecycle.start(preview, 1.0, now)
 
     def unwant(self, key: ArtifactKey, now: float, running: bool = True) -> Out:
         """Stop downloading an artifact, keeping its verified chunks.
@@ -442,7 +454,11 @@ class Transfer:
 
     def pulls(self) -> list[Pull]:
         """Return the active downloads, from which `PeerCore` builds its views."""
-        return list(self._slots.by_root.values())
+        return list(self._slots.by_key.values())
+
+    def previews(self) -> list[Pull]:
+        """Return the downloads of previews, which `pulls` leaves out."""
+        return list(self._slots.previews.values())
 
     def under_way(self, key: ArtifactKey) -> Record | None:
         """Return the version of an artifact that is being downloaded, or waits only for a slot."""

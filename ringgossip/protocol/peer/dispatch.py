@@ -121,6 +121,7 @@ _MESSAGES: dict[type, _Row] = {
         TRANSFERS,
     ),
     **_message(_AVAILABILITY, on_remote_copies.on_chunk_availability, TRANSFERS),
+    **_message([wire.Preview], lambda m, msg, peer, _, now: m.previews.receive(msg, peer, now)),
     # Copies.
     **_message([wire.Holding], on_remote_copies.on_holdings_update, TRANSFERS),
     **_message([wire.HoldingsDigest], on_remote_copies.on_holdings_message, NOTHING_CACHED),

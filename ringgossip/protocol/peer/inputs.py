@@ -543,6 +543,18 @@ class PeerCore:
         out += m.authorship.publish(draft, now)
         return finish(m, out, now)
 
+    def preview_of(self, draft: Draft, now: float) -> Record:
+        """Return the unsigned record for `offer_preview`. Raises `UsageError`."""
+        return self.machines.previews.record_of(draft, now)
+
+    def offer_preview(self, preview: Record, now: float) -> list[Effect]:
+        """Let readers download content that the store has prepared, before it is published."""
+        return finish(self.machines, self.machines.previews.offer(preview), now)
+
+    def end_preview(self, preview: Record, now: float) -> list[Effect]:
+        """Undo `offer_preview`, whether or not its content was published."""
+        return finish(self.machines, self.machines.previews.end(preview, now), now)
+
     def withdraw(
         self, ticket: int, key: ArtifactKey, now: float, renamed: bool = False, up_to: int | None = None
     ) -> list[Effect]:

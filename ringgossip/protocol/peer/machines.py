@@ -66,6 +66,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.target_selection import TargetSelection
+from ringgossip.protocol.previews import Previews
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -509,6 +510,7 @@ class Machines:
             authorship=self.authorship,
         )
         self.unsent_versions = UnsentVersions(context, self.remembered)
+        self.previews = Previews(context, restored.store)
 
     def _build_removal(self, context: Context) -> None:
         """Construct the machines that know what readers need, and those that remove other copies."""
@@ -698,6 +700,7 @@ class Machines:
             self.retirements,
             self.departed_holders,
             self.keep,
+            self.previews,
         )
         of_transfers = (
             self.breakers,

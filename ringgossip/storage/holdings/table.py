@@ -56,13 +56,35 @@ class StoredFiles:
         self._deltas: list[StoredFile] = []  # the few files that are deltas; may include dropped ones
         # Delta base for each artifact: (root, time superseded).
         self._previous: dict[ArtifactKey, tuple[bytes, float]] = {}
+        self._previews: dict[Record, StoredFile] = {}  # ours, which peers may read before they are signed
         # Whether a version that is not signed yet will use this file. Must take no lock.
         self.is_prepared: Callable[[StoredFile], bool] = lambda _: False
 
     def stored_files(self, root: bytes) -> list[StoredFile]:
         """Return the files that store a root, with users' own files last."""
         with self._lock:
-            return list(self._contents.get(root, ()))
+            if root not in self._contents:
+                return [stored for stored in self._previews.values() if stored.root == root]
+            return list(self._contents[root])
+
+    def add_preview(self, preview: Record, stored: StoredFile) -> None:
+        """Make prepared content readable, although no version holds it."""
+        with self._lock:
+            self._previews[preview] = stored
+
+    def remove_previews(self, like: Record) -> bool:
+        """Undo `add_preview` for this artifact and content; return whether there was one."""
+        with self._lock:
+            found = [
+                preview for preview in self._previews if (preview.key, preview.root) == (like.key, like.root)
+            ]
+            for preview in found:
+                del self._previews[preview]
+        return bool(found)
+
+    def _records_with(self, root: bytes) -> list[Record]:
+        held = [record for stored in self._contents.get(root, ()) for record in stored.records]
+        return held or [preview for preview in self._previews if preview.root == root]
 
     def version(self, record: Record) -> StoredFile | None:
         """Return the file of exactly this version."""
@@ -189,13 +211,13 @@ class StoredFiles:
     def keys_of(self, root: bytes) -> dict[ArtifactKey, None]:
         """Return the artifacts that have a version with this content."""
         with self._lock:
-            return {record.key: None for stored in self._contents.get(root, ()) for record in stored.records}
+            return {record.key: None for record in self._records_with(root)}
 
     def other_versions(self, root: bytes) -> list[bytes]:
         """Return the roots of similar contents: other versions of the same artifacts, then `relatives`."""
         with self._lock:
             keys = self.keys_of(root)
-            records = [record for stored in self._contents.get(root, ()) for record in stored.records]
+            records = self._records_with(root)
             found = [stored.root for key in keys for stored in self._versions.get(key, {}).values()]
             found += [self._previous[key][0] for key in keys if key in self._previous]
             found += [stored.root for record in records[:1] for stored in self.relatives(record)]

@@ -104,6 +104,9 @@ class Receiving:
     def restore(self, rows: list[tables.PartialRow]) -> None:
         """Register the partial files of an earlier process and reserve their space again."""
         for row in rows:
+            if row.record.is_preview:
+                self._spares.forget(row.record.root)
+                continue
             self._spares.put(row)
             with contextlib.suppress(StoreError):
                 self._space.reserve(row.record.root, row.record.size, self._layout.part(row.record.root))
@@ -111,6 +114,10 @@ class Receiving:
     def reserve(self, record: Record, is_backup: bool = False) -> Manifest | None:
         """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
         replica = self._layout.replica_path(*record.key)  # Rejects an unsafe name up front.
+        if record.is_preview and (
+            self._spares.has(record.root) or not self._space.allows_reserve(record.size)
+        ):
+            raise NoRoom("a preview uses only surplus space, and no file of another download")
         undisclosed = self._holdings.undisclosed
         if not is_backup:
             undisclosed.discard(record.key)
@@ -131,6 +138,15 @@ class Receiving:
             obstacle = str(problem)
         self._reserve(record, size, self._spares.path_for(record), obstacle)
         return self._holdings.manifests.get(record.root, stale=True)
+
+    def take_over_preview(self, record: Record) -> None:
+        """Give the open download of a version's preview to that version, so that it outlasts a restart."""
+        with self._lock:
+            partial = self._open.get(record.root)
+            if partial is not None and partial.record.is_preview:
+                partial.record = record
+                row = partial.row()
+                partial.row_committed = self._index.call(lambda database: tables.put_partial(database, row))
 
     def _destinations(self, record: Record) -> list[Destination]:
         is_small = record.size < threshold(SPARE_FROM)
@@ -393,6 +409,7 @@ class Receiving:
 
     def complete(self, record: Record) -> Partial:
         """Return the download of this version. Raises `StoreError` unless it has all that it needs."""
+        self.take_over_preview(record)
         partial = self._open.get(record.root)
         if partial is None or partial.still_needed():
             raise StoreError(f"{record.key.text} is not complete")

@@ -149,6 +149,10 @@ class Spares:
         except OSError:
             return None
 
+    def has(self, root: bytes) -> bool:
+        """Return whether an idle file has this root."""
+        return root in self._idle
+
     def idle(self) -> list[IdleFile]:
         """Return all idle files."""
         with self._lock:

@@ -163,9 +163,21 @@ class Unsigned:
     def persisted(self, record: Record) -> None:
         """Forget a prepared source whose version now holds its content."""
         with self._lock:
+            self._holdings.table.remove_previews(record)
             self._forget(record)
 
-    def discard(self, prepared: Prepared) -> None:
+    def serve_preview(self, preview: Record) -> None:
+        """Let peers read a prepared source until it is `persisted`, or until `end_preview`. Never blocks."""
+        with self._lock:
+            if (waiting := self._find(preview)) is not None:
+                self._holdings.table.add_preview(preview, waiting.stored)
+
+    def end_preview(self, preview: Record) -> None:
+        """Release the prepared source of a preview, unless a version holds it by now."""
+        if self._holdings.table.remove_previews(preview):
+            self.discard(preview)
+
+    def discard(self, prepared: Record | Prepared) -> None:
         """Release a prepared source that will not be signed."""
         with self._lock:
             waiting = self._find(prepared)

@@ -235,7 +235,9 @@ class LocalDemand:
         return request.priority
 
     def _is_unhurried_backup(self, record: Record) -> bool:
-        """Return whether a download is of a backup copy, and no drain waits for it."""
+        """Return whether a download is of a backup copy, and no drain waits for it; or of a preview."""
+        if record.is_preview:
+            return True
         return self._requested_priority(record) == "normal" and self.is_for_others(record)
 
     def urgency(self, record: Record, holders: Iterable[PeerId], now: float) -> float:

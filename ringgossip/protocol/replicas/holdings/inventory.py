@@ -62,6 +62,7 @@ class Inventory:
         self._bytes_by_origin: dict[str, Counter[str]] = {}
         self.additions = 0  # versions added so far; a cache compares it to notice that one has arrived
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}  # downloads: root -> (record, chunks received)
+        self.previews: dict[ArtifactKey, Record] = {}  # ours, which are served but not held
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
         self.chunks_at_peers: dict[bytes, Mapping[PeerId, int]] = {}
         # How many jobs (uploads to object storage, extractions) need each version, and so keep it here.
@@ -183,6 +184,9 @@ class Inventory:
         whole = self.complete_record(root)
         if whole is not None:
             return whole, None
+        for preview in self.previews.values():
+            if preview.root == root:
+                return preview, None
         if root in self.partial or root not in self._complete:
             return self.partial.get(root)
         thin = self._complete[root][0]
