@@ -6,9 +6,11 @@ from random import Random
 import pytest
 import trio
 
+from ringgossip.content.record import verify_record
 from ringgossip.folders.mirror import schedule
 from ringgossip.protocol import previews
 from ringgossip.storage.published import files
+from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MODELS, on, problems, tree
@@ -29,6 +31,7 @@ def write(trainer: Machine, name: str, content: bytes | None = None) -> Path:
     path = trainer.work / "models" / name
     path.parent.mkdir(exist_ok=True)
     path.write_bytes(content or weights(name))
+    virtual_time.touch(path)
     return path
 
 
@@ -139,8 +142,8 @@ async def test_preview_of_a_similar_checkpoint_arrives_as_deltas(start, a, b) ->
     assert delivered(b, "model-6.bin") == changed
 
 
-@on(a=TRAINER, b={"deliver": [MODELS | {"exclude": ["optimizer.bin"]}], "copies": 1})
-async def test_preview_of_a_folder_skips_the_excluded_files(start, a, b) -> None:
+@on(a=TRAINER, b={"deliver": [MODELS | {"exclude": ["optimizer.bin"]}], "copies": 1}, c=READER)
+async def test_preview_of_a_folder_skips_the_excluded_files(start, a, b, c) -> None:
     await until_quiet(20)
     write(a, "checkpoint-5/model.bin")
     write(a, "checkpoint-5/optimizer.bin")
@@ -222,3 +225,28 @@ async def test_preview_waits_while_a_published_model_arrives(start, a, b) -> Non
     assert preview.bytes_received == 0
     await until_quiet(60)
     assert (tree(b), received(b)) == (["models/model-5.bin", "models/other.bin"], 4 * SIZE)
+
+
+@on(a=TRAINER, b=READER, c=READER, d=READER, e=READER)
+async def test_readers_pass_the_chunks_of_a_preview_on(start, a, *readers) -> None:
+    await until_quiet(20)
+    write(a, "model-5.bin", weights(5, 4 * SIZE))
+    await trio.sleep(4)
+    assert all(received(reader) >= 4 * SIZE for reader in readers)
+    assert a.peer.status()["counters"]["chunk_bytes_sent"] < len(readers) * 4 * SIZE
+
+
+@on(a=TRAINER, b=READER)
+async def test_preview_does_not_verify_as_a_record(start, a, b) -> None:
+    await begin_save(a, "model-5.bin")
+    [pull] = b.peer._engine.core.machines.transfer.previews()
+    certificate = b.peer._engine.core.query.certificate(pull.record.signer)
+    assert "signature" in verify_record(pull.record, "search", certificate)
+
+
+@on(a=TRAINER, b=READER)
+async def test_truncated_archive_has_no_preview(start, a, b) -> None:
+    await until_quiet(20)
+    write(a, "model-5.pt", b"PK\x03\x04" + weights(5))
+    await trio.sleep(3)
+    assert received(b) == 0
