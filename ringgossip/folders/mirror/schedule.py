@@ -84,12 +84,16 @@ class Schedule:
     def worth_a_preview(self, now: float) -> list[str]:
         """Return the large files of the waiting save that seem finished, and so may travel ahead of it."""
         seen = self._settling.seen
-        without_writer = self._settling.scanner.without_writer
         large = (name for name in self.waiting if seen[name].signature.size >= PREVIEW_FROM)
-        quiet = (name for name in large if now >= seen[name].since + QUIET_SECONDS and not seen[name].busy)
+        return [name for name in large if self._seems_finished(name, now) and not self._may_get_files(name)]
+
+    def _seems_finished(self, name: str, now: float) -> bool:
+        seen = self._settling.seen[name]
+        # Its hashes are used again if its times stay, and coarse times would hide a write in the same tick.
+        if seen.busy or now < seen.since + max(QUIET_SECONDS, seen.signature.tick / 1e9):
+            return False
         # A wrong guess costs only bandwidth, so the lack of a writer counts whatever the entry's settings.
-        closed = (name for name in quiet if name in without_writer or self._changes.is_closed(name))
-        return list(filterfalse(self._may_get_files, closed))
+        return name in self._settling.scanner.without_writer or self._changes.is_closed(name)
 
     def _may_get_files(self, name: str) -> bool:
         """Return whether a name is a folder that lacks its last file, or whose save lacks a usual one."""
