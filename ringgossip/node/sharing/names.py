@@ -98,8 +98,10 @@ class SharedNames:
         It keeps that version. Another one would reach every inbox and `run:` again.
         """
         record = self.records.listed(name)
-        listing = None if record is None else self._engine.store.held_listing(record)
-        if listing is None or not settling.share.exclude:
+        if record is None or not record.is_folder or not settling.share.exclude:
+            return False
+        listing = self._engine.store.held_listing(record)
+        if listing is None:
             return False
         published = {name + entry.path for entry in listing.published}
         if not published.issuperset(settling.scanner.paths_of(name)):
