@@ -6,13 +6,17 @@ writer also counts as renamed if inotify says so, or if it has replaced another.
 early is read once two scans have found it the same, and it has no writer.
 """
 
+import math
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cache
 from heapq import nlargest
 from itertools import islice
 from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
+from ringgossip.content.order import folders_above
 from ringgossip.folders.sharing.early import Completeness, is_candidate, is_log
 from ringgossip.folders.sharing.settling import ScanFindings, Seen
 from ringgossip.kinds import KINDS
@@ -76,35 +80,54 @@ class Scanner(ScanFindings):
         odd = self.odd if self._live else None
         scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, odd)
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
+        return self._finish(found, skipped, known), skipped
+
+    def _finish(
+        self, found: dict[str, Signature], skipped: dict[str, str], known: Mapping[str, Seen]
+    ) -> dict[str, Signature]:
+        """Add the whole folders to the files of a scan, and note the signs of their writers."""
         self._note_marks(found, known)
         for name in found.keys() & self.folders.links.keys():
             del self.folders.links[name]  # It is a file now.
-        found |= self.folders.finish(self.top, skipped, self.left_out)
+        if self._share.has_folders:
+            found |= self.folders.finish(self.top, skipped, self.left_out)
         self.still_saving = self.folders.still_saving
         self._note_touches(found, known)
         if self._share.sends_saves:
             self._note_unpublished(found, known)
-        return found, skipped
+        return found
 
     def examine(
         self, listing: FolderTree, names: Iterable[str], known: Mapping[str, Seen]
-    ) -> tuple[dict[str, Signature], dict[str, str]]:
-        """Like `scan`, for only these names of a kept listing. The skipped names are still all. Blocks."""
+    ) -> tuple[dict[str, Signature], dict[str, str], list[str]]:
+        """Like `scan`, for only these names of a kept listing; also return the known ones that are gone.
+
+        The skipped names are still all. Blocks.
+        """
         findings, selection = self._kept, self.selection
         self.top = findings.top = listing.top
         self.left_out = findings.left_out
         self.vanished = []
+        names = list(names)
+        paths = names
+        if self._share.has_folders:
+            paths, inside = self.folders.sort_out(listing, (name.removesuffix("/") for name in names))
+            names += [*paths, *inside, *self.folders.found]
+            for path in inside:
+                findings.forget(path)
         found = {}
-        for name in names:
+        for name in paths:
             findings.forget(name)
             is_relevant = selection.matches(name) or listing.is_link(name) or listing.error_of(name)
             if name and is_relevant and listing.is_open_to(selection, parent_of(name)):
                 signature = None if selection.ignores(name) else self._examine(listing, name)
                 if signature is not None and not name.endswith(self._share.sidecars):
                     found[name] = signature
-        self._note_marks(found, known)
-        self._note_touches(found, known)
-        return found, dict(findings.skipped)
+        skipped = dict(findings.skipped)
+        if self._share.has_folders:
+            self.left_out = dict(findings.left_out)  # `finish` edits it for this scan only.
+        found = self._finish(found, skipped, known)
+        return found, skipped, [name for name in dict.fromkeys(names) if name not in found and name in known]
 
     def _examine(self, listing: FolderTree, name: str) -> Signature | None:
         journals = (name + suffix for suffix in JOURNALS if listing.has_file(name + suffix))
@@ -129,6 +152,8 @@ class Scanner(ScanFindings):
     def _note_marks(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         if not self._live:
             self._note_renames(found, known)
+        if self._share.sends_renamed_folders:
+            self._note_renamed_folders(found, known)
         states = {name: seen for name in found if (seen := known.get(name)) is not None}
         at_rest = (name for name, seen in states.items() if seen.is_in_doubt and seen.done == found[name])
         self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
@@ -187,7 +212,7 @@ class Scanner(ScanFindings):
         own = [name for name in changed if name not in self.deliveries]
         own.sort(key=lambda name: -self.modified(name, found[name]))
         # Closing a descriptor of a database would drop the locks of a connection in this process.
-        databases = {name for name in own if name.endswith(DATABASES)} | (found.keys() & self.databases)
+        databases = {name for name in own if name.endswith(DATABASES)} | (known.keys() & self.databases)
         unknown = (name for name in own[:_MAX_PROBED] if name not in databases)
         self.databases = databases | {name for name in unknown if is_database_file(self.top / name)}
         saved = [name for name in own if name not in self.databases]
@@ -227,6 +252,27 @@ class Scanner(ScanFindings):
                 is_renamed = is_renamed or (name in known and not is_database_file(path))
                 if is_renamed and not path.is_symlink() and has_writer(path) is False:
                     self._replaced[name] = signature
+
+    def _note_renamed_folders(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        """Note the new files that were complete when a folder above them was renamed into place."""
+        renamed_at = cache(self._renamed_at)
+        files = {}
+        for name, signature in found.items():
+            is_new = name not in known or known[name].signature.inode != signature.inode
+            if is_new and not name.endswith(DATABASES):
+                folders = (folder for folder in folders_above(name) if renamed_at(folder) >= signature.ctime)
+                if folder := next(folders, ""):
+                    files[name] = folder
+        self.in_renamed_folders = files
+
+    def _renamed_at(self, folder: str) -> float:
+        """Return a folder's ctime if its last change was a rename, and not one of its entries."""
+        path = self.top / folder
+        with suppress(OSError):
+            status = path.stat()
+            if file_events().take_rename(path.parent, path.name) or status.st_ctime_ns > status.st_mtime_ns:
+                return status.st_ctime_ns
+        return -math.inf
 
     def is_marked(self, name: str, signature: Signature) -> bool:
         if folder := self.folders.found.get(name):

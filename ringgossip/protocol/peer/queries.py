@@ -122,6 +122,8 @@ class Queries(MemberQueries):
         self.is_unlisted = m.catalog.is_unlisted  # the same as a bool, given only a key
         self.version_state = context.ended_versions.version_state  # also of an older one that has ended alone
         self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
+        self.is_rotated_out = m.catalog.is_rotated_out  # by a mirror, or by `newest`
+        self.has_ended_with_history = m.catalog.has_ended_with_history
         self.is_current_name = m.choice.is_current_name
         self.is_beyond_count = m.retention_rules.is_beyond_count
 
@@ -136,6 +138,7 @@ class Queries(MemberQueries):
 
         # Which version of a name counts, and belongs in a delivered folder.
         self.winning_version = m.choice.winning_version
+        self.records_of = m.choice.records  # of a slot, listed or not
         self.versions_by_author = m.choice.versions_by_author
         self.obtainable_versions = m.choice.obtainable
         self.delivery_candidates = m.choice.candidates
@@ -292,11 +295,15 @@ class Queries(MemberQueries):
         return Contacts(
             has_read_bucket=m.rules.settings.bucket is not None and m.bucket.has_loaded(),
             has_compared=m.anti_entropy.exchanges > 0,
-            is_settled=m.anti_entropy.is_settled() and not m.admission.waiting(),
+            is_settled=not self.is_comparing(),
             may_be_founder=m.signer.certificate.grant is None and m.membership.seeds_answered(),
             abilities={other.peer: other.facts.abilities for other in self.members() if other.peer != m.me},
             in_step=m.anti_entropy.in_step(),
         )
+
+    def is_comparing(self) -> bool:
+        """Return whether a comparison of catalogs is running, or its records are not all admitted."""
+        return not self._m.anti_entropy.is_settled() or bool(self._m.admission.waiting())
 
     def may_be_outdated(self) -> bool:
         """Return whether this node remembers members, but has heard no member or bucket since its start."""
