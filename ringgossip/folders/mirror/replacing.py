@@ -165,7 +165,7 @@ class Successors:
         self._deleted_weights = list(filter(_may_be_weights, deleted))
         records = [file.record for file in ordered]
         self._series = (
-            {record: pattern_of(record.name) for record in records} if is_data else _series(records)
+            {record: pattern_of(record.name) for record in records} if is_data else _series(ordered)
         )
         self._lengths = Counter(self._series.values())
         self._all = _Index(ordered, self._series, is_data=is_data)
@@ -207,9 +207,10 @@ class Successors:
 
         old = shape_of(file.record.name for file in gone)
         new = shape_of(file.record.name for file in later)
-        # The save may lack only patterns of the deleted files, as when the program has changed its names. And
-        # it must not have just some of those, which is what a killed save looks like.
-        if not save.lacking.keys() <= old.keys() or new < old:
+        # A save with other patterns may lack only those of the deleted files, as when the program has changed
+        # its names. And it must not have just some of those, which is what a killed save looks like.
+        is_whole = old <= new or (save.lacking.keys() <= old.keys() and not new < old)
+        if not is_whole:
             return []
         largest = max(gone, key=lambda file: file.record.size)
         if not any(_may_be_weights(file.record) for file in gone):
@@ -257,19 +258,24 @@ class Successors:
         )
 
 
-def _series(records: list[Record]) -> dict[Record, str]:
-    """Return each file's series. A number without a label is no step if its file is overwritten."""
-    once = {record for record in records if record.sequence == record.attrs.since + 1 or record.is_folder}
-    possible = Counter(possible_series(record.name) for record in once)
+def _series(files: list[File]) -> dict[Record, str]:
+    """Return each file's series. A file that is overwritten replaces none by a number without a label."""
+    steps = {file.record for file in files if file.is_deleted or not _is_overwritten(file.record)}
+    possible = Counter(possible_series(record.name) for record in steps)
     series = {}
-    for record in records:
-        if record in once and possible[possible_series(record.name)] >= _EVIDENCE:
+    for record in (file.record for file in files):
+        if record in steps and possible[possible_series(record.name)] >= _EVIDENCE:
             series[record] = possible_series(record.name)
-        elif record in once or numbering_of(record.name).is_labelled:
+        elif record in steps or numbering_of(record.name).is_labelled:
             series[record] = series_of(record.name)
         else:
             series[record] = record.name
     return series
+
+
+def _is_overwritten(record: Record) -> bool:
+    """Return whether a file has had an earlier version. A folder also gets one when files are added."""
+    return record.sequence > record.attrs.since + 1 and not record.is_folder
 
 
 def _may_be_weights(record: Record) -> bool:

@@ -87,6 +87,8 @@ class Lifecycle:
             ):
                 entry = self._backlog.queue.take(kind, may_be_oldest=self._slots.has_regular_slot())
                 out += self._give_turn(entry, postponed, now)
+                if entry[-1].key not in self._slots.by_key and entry not in postponed:
+                    self._backlog.turns.check(entry[-1])  # It waits for a source, a quota or the disk.
             for entry in postponed:
                 self._backlog.queue.put_back(entry)
         return out + self._scheduler.fill(now)
@@ -94,7 +96,6 @@ class Lifecycle:
     def _give_turn(self, entry: QueueEntry, postponed: list[QueueEntry], now: float) -> Out:
         """Start a version that was taken from the queue, or let it wait: for another one, in `postponed`."""
         record = entry[-1]
-        self._backlog.turns.check(record)
         if not self._availability.is_served(record, holders := self._availability.candidates(record), now):
             self._backlog.await_source(record, holders, now)
             return []
