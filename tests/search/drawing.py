@@ -2,8 +2,9 @@
 
 Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`chunk_spans.py`).
 Those four and two others run `start` and `join`, with default settings. In one, a trainer commits
-(`commits.py`). In every other ten, the kind `files` has a name of the user's. Every seventh seed has network
-volumes. Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, four in 23 have
+(`commits.py`), or two jobs share a mirror (`series.py`). In every other ten, the kind `files` has a name of
+the user's. Every seventh seed has network volumes.
+ Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, four in 23 have
 replaced hosts, lost keepers or a busy disk (`replacements.py`).
 """
 
@@ -22,6 +23,7 @@ from tests.search.fleets import draw_fleet
 from tests.search.hosts import draw_hosts
 from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 from tests.search.runs import draw_run, with_commands
+from tests.search.series import draw_series
 from tests.search.steps import Steps
 
 _SETTINGS = ("name", "want", "retention", "keep", "ephemeral", "zone", "deliver", "collect", "bucket")
@@ -215,6 +217,8 @@ def _put_on_volumes(story: Data, random: Random) -> None:
 def _draw(seed: int) -> Data:
     if seed % 10 in (1, 4, 6, 8):
         return draw_fleet(seed)
+    if seed % 20 == 17:
+        return draw_series(seed)
     if seed % 10 == 7:
         return draw_commits(seed)
     if seed % 10 in (0, 5):

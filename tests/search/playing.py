@@ -32,6 +32,7 @@ from tests.search.oracle import Oracle
 from tests.search.replacements import ReplacementOracle, ReplacementSteps
 from tests.search.reserves import LastCheckpoints
 from tests.search.seeding import seeded
+from tests.search.series import SeriesOracle
 
 _READ_INTERVAL = 1.0
 _QUIET = 30  # seconds after the last step in which a late deletion can still happen
@@ -118,6 +119,8 @@ class Play(logging.Handler):
         words = {word for step in self.story["workload"] for word in step}
         if "commit" in words:
             return CommitOracle
+        if "save_series" in words:
+            return SeriesOracle
         if "record" in words:
             return ReplacementOracle
         if any(isinstance(host, ImportedMachine) for host in self._machines.values()):

@@ -150,16 +150,25 @@ class Steps:
     def _others(self, machine: Machine) -> list[Path]:
         return [one.data / "replicas" for one in self._machines.values() if one is not machine]
 
-    @_program
-    async def commit(self, machine: Machine, keys: Data) -> None:
-        """Write and delete files, and commit them unless the program is `killed`."""
-        top, history, ended = machine.work / "models", self._history, trio.Event()
+    def _change(self, top: Path, keys: Data) -> None:
         for name, size in keys["sizes"].items():
-            (top / name).parent.mkdir(exist_ok=True)
+            (top / name).parent.mkdir(parents=True, exist_ok=True)
             (top / name).write_bytes(f"{keys['at']}\n".encode() + Random(f"{name} {keys}").randbytes(size))
             touch(top / name)
         for name in keys["delete"]:
             remove(top / name)
+
+    @_program
+    async def save_series(self, machine: Machine, keys: Data) -> None:
+        """Write and delete files in a mirror without commits, and note its state."""
+        self._change(machine.work / "models", keys)
+        self._history.commits.append(state_of(machine.work / "models"))
+
+    @_program
+    async def commit(self, machine: Machine, keys: Data) -> None:
+        """Write and delete files, and commit them unless the program is `killed`."""
+        top, history, ended = machine.work / "models", self._history, trio.Event()
+        self._change(top, keys)
 
         async def call(peer: Peer) -> None:
             history.commits.append(state_of(top))

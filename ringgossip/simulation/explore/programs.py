@@ -41,7 +41,15 @@ class ProgramDrawing:
         kills, ends_at = self._kills(keys)
         if trainer["share"][0].get("match") == f"{top}/*" and self._chance(0.35):
             trainer["share"][0]["commits"] = True
+        elif self._may_diverge(keys) and not kills:
+            keys["diverges"] = True
+            ends_at += _LONGEST_WAIT
         return [{"checkpoints": keys}, *kills], ends_at
+
+    def _may_diverge(self, keys: Data) -> bool:
+        """Return whether the program keeps enough numbered saves to show that their number is a step."""
+        is_numbered = all("{n}" in name for name in keys["files"]) and "pointer" not in keys
+        return is_numbered and "keep" not in keys
 
     def _configure(self, trainer: Data, match: str) -> None:
         """Give the program a mirror of its own, unless it shares one with the story's other checkpoints."""

@@ -4,8 +4,9 @@ The program reports when it has finished a save. With commits it tells its peer 
 exactly a committed state.
 
 Without commits the peer has to guess. It still promises: no truncated file arrives, no file goes which
-the author has, and the last save arrives if the program has finished it. `history.py` checks that the state
-before stays. Any other save that a reader sees in part is a *wrong grouping*. Those are counted, whether or
+the author has, the last save arrives if the program has finished it, and what it has rotated away goes.
+`history.py` checks that the state before stays.
+ Any other save that a reader sees in part is a *wrong grouping*. Those are counted, whether or
 not a peer could have known better, so nothing here depends on names, pauses or warnings.
 """
 
@@ -45,6 +46,7 @@ class SaveHistory:
     commits: list[dict[str, bytes]] = field(default_factory=list)  # if it commits: its folder at each
     unnoticed: set[str] = field(default_factory=set)  # deleted after the last commit, and before a start
     has_lost_disk: bool = False
+    is_irregular: bool = False  # The program was killed, or its peer was restarted after it began.
     is_interrupted: bool = False  # A file was written after the last finished save.
     misgrouped: set[int] = field(default_factory=set)  # the attempts that a reader saw in part
     _current: list[Written] = field(default_factory=list)
@@ -67,6 +69,7 @@ class SaveHistory:
 
     def peer_started(self) -> None:
         """Note the uncommitted deletions, which a peer that starts now cannot know of."""
+        self.is_irregular |= bool(self.names)
         self.unnoticed.update(
             name for state in self.commits[-1:] for name in state if name not in self.on_disk
         )
@@ -87,8 +90,13 @@ class SaveHistory:
             file.save = self._current
         self._begin_next()
 
+    def discard_last(self) -> None:
+        """Note that the user has deleted the last save, so that the one before it counts."""
+        self.whole.pop()
+
     def killed(self) -> None:
         """Note that the program has stopped."""
+        self.is_irregular = True
         self._begin_next()
 
     def _begin_next(self) -> None:
@@ -181,6 +189,17 @@ class ReaderView:
         if not self._history.is_interrupted and None not in self._history.on_disk.values():
             for file in self._lacking_at_rest():
                 yield self._violation("the last whole save is not delivered", file.name)
+        for file in self._surplus_at_rest():
+            yield self._violation("a deleted checkpoint stays", file.name)
+
+    def _surplus_at_rest(self) -> list[Written]:
+        """Return what the folder has beyond its author's, if the program and its peer ran undisturbed."""
+        history = self._history
+        author = self._oracle.machines.get(history.author)
+        if author is None or not author.running or history.is_irregular or history.is_saving:
+            return []
+        deleted = (file for file in self._shown if file.name not in history.on_disk)
+        return [file for file in deleted if not self._is_excused(file)]
 
 
 class CommitView(ReaderView):

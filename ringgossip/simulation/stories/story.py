@@ -495,6 +495,7 @@ class Checkpoints(Block):
     chunk_size: Size | None = None
     keep: Annotated[Whole, Field(ge=1, le=10_000)] | None = None  # Older saves are deleted.
     delete_first: Switch = False  # The program makes room before it saves.
+    diverges: Switch = False  # In the end, the user deletes the last save, if an earlier one is left.
 
     @model_validator(mode="after")
     def _is_consistent(self) -> "Checkpoints":

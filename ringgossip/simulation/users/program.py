@@ -91,6 +91,9 @@ class Program:
             if self._commit is not None:
                 self._commit_save(self._commit)
             yield task.every
+        if task.diverges and len(self._kept) > 1:
+            self._delete(self._kept.pop())
+            self.history.discard_last()
 
     def _commit_save(self, commit: Callable[[], bool]) -> None:
         for name in [name for name, root in self.history.on_disk.items() if root is None]:
@@ -129,6 +132,9 @@ class Program:
 
     def _rotate(self, keep: int) -> None:
         while len(self._kept) > keep:
-            for name in self._kept.pop(0):
-                self._files.delete((_KIND, name))
-                self.history.deleted(name)
+            self._delete(self._kept.pop(0))
+
+    def _delete(self, names: list[str]) -> None:
+        for name in names:
+            self._files.delete((_KIND, name))
+            self.history.deleted(name)
