@@ -275,8 +275,9 @@ _exclusions: Final = lru_cache(maxsize=256)(Exclusions)
 
 
 def is_excluded(name: str, exclude: tuple[str, ...]) -> bool:
-    """Return whether an `exclude:` covers an artifact's name."""
-    return bool(exclude) and _exclusions(exclude).covers(name.removesuffix("/"))
+    """Return whether an `exclude:` covers an artifact's name or, as `/*/*` does, all that a folder has."""
+    any_entry = "\0" if name.endswith("/") else ""
+    return bool(exclude) and _exclusions(exclude).covers(name + any_entry)
 
 
 class InnerExclusions(NamedTuple):

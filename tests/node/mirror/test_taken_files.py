@@ -244,10 +244,10 @@ async def test_link_rule_gets_a_copy_without_the_excluded_subfolder(start, a, b,
 
 
 @on(a=TRAINER, b=reader(exclude=["/*/*"]), c=reader())
-async def test_folder_whose_files_are_all_excluded_arrives_empty(start, a, b, c) -> None:
+async def test_folder_whose_files_are_all_excluded_does_not_arrive(start, a, b, c) -> None:
     await save(a, "checkpoint-1")
     await restart(start, b)
-    assert list((b.work / "models/checkpoint-1").iterdir()) == []
+    assert not (b.work / "models/checkpoint-1").exists() and received(b) == 0
     assert not problems(b)
 
 
