@@ -241,6 +241,9 @@ def _groups(record: Record) -> list[_Group]:
     A checkpoint is a folder, which several machines may fill, or the files of one save with the same step.
     """
     numbering = numbering_of(record.name)
+    path = numbering.checkpoint
+    while (inner := numbering_of(record.name.removeprefix(path))).is_labelled:
+        path += inner.checkpoint  # `epoch_2/` may have many steps.
     save = record.origin, record.attrs.published_at if record.attrs.partners else record.name
-    checkpoint = (numbering.checkpoint,) if numbering.checkpoint.endswith("/") else (*save, numbering.step)
+    checkpoint = (path,) if path.endswith("/") else (*save, numbering.step)
     return [checkpoint, (*save, _series_name(record))]

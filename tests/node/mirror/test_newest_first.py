@@ -17,6 +17,7 @@ LAYOUTS = {
     "file": ["model-{}.bin"],
     "number in a word": ["net{}.bin"],
     "whole folder": ["checkpoint-{}/model.bin", "checkpoint-{}/optimizer.bin"],
+    "steps in an epoch": ["epoch_0/step_{}/model.bin"],
     "two files": ["actor-{}.bin", "critic-{}.bin"],
     "more files than slots": [f"step-{{}}/rank{rank}.bin" for rank in range(20)],
 }
@@ -29,7 +30,7 @@ def tree(machine) -> list[str]:
 
 
 def write(machine, path: str, size: int) -> None:
-    (machine.work / "models" / path).parent.mkdir(exist_ok=True)
+    (machine.work / "models" / path).parent.mkdir(parents=True, exist_ok=True)
     (machine.work / "models" / path).write_bytes(b"w" + os.urandom(size))
 
 
@@ -39,13 +40,15 @@ def save_step(machine, layout: list[str], step: int) -> None:
 
 
 def delete_step(machine, layout: list[str], step: int) -> None:
-    for top in {machine.work / "models" / path.format(step).partition("/")[0] for path in layout}:
+    for top in {
+        machine.work / "models" / re.sub(r"(\{\}[^/]*).*", r"\1", path).format(step) for path in layout
+    }:
         shutil.rmtree(top) if top.is_dir() else top.unlink(missing_ok=True)
 
 
 def whole_steps(machine, layout: list[str]) -> list[int]:
     files = tree(machine)
-    steps = {int(found[0]) for path in files if (found := re.search(r"\d+", path))}
+    steps = {int(number) for path in files for number in re.findall(r"\d+", path)}
     return sorted(step for step in steps if all(path.format(step) in files for path in layout))
 
 
