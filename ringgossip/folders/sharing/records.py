@@ -224,19 +224,6 @@ class ShareRecords:
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
         return {record.name for record in records if record.is_folder and record.origin == self._core.name}
 
-    def is_published_whole(self, folder: str, found: Collection[str], *, is_first_scan: bool) -> bool:
-        """Return whether a checkpoint that `exclude:` would split has to remain one version.
-
-        Its files cannot be published while any node lists the folder. And if a folder from before the start
-        has expired or was withdrawn, its files would bring it back. `found` are the names of a scan.
-        """
-        if self.listed(folder) is not None:
-            return True
-        if self.counting(folder) is None and not (is_first_scan and self.has_ended(folder)):
-            return False
-        # A later run may have used the folder's name again, and been published file by file.
-        return not any(self._record(name) for name in found if name.startswith(folder))
-
     def links(self) -> dict[str, str]:
         """Return the listed symlinks that travel as links, each with its target."""
         return {record.name: named_path(record) for record in self.mirrored() if link_text(record)}
