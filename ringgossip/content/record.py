@@ -58,7 +58,8 @@ MAX_SEQUENCE: Final = 2**53 - 1  # The largest integer that JSON represents exac
 MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
-NO_SIGNATURE: Final = bytes(SIGNATURE_BYTES)  # It never verifies, so no catalog admits a record that has it.
+# Stands in for a preview's signature. Its scalar is out of range, so it verifies under no key.
+NO_SIGNATURE: Final = b"preview".ljust(SIGNATURE_BYTES, b"\xff")
 JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON Lines
 # Databases mark their epoch with the same key.
 EPOCH: Final = JSONL_EPOCH
