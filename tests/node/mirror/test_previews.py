@@ -214,12 +214,12 @@ async def test_author_that_restarts_during_a_preview_publishes_the_file(start, a
     assert delivered(b, "model.bin") == weights("next")
 
 
-@on(a=TRAINER, b=READER | {"bandwidth": {"receive_bytes_per_second": MIB}})
-async def test_preview_waits_while_a_published_model_arrives(start, a, b) -> None:
+@on(a=TRAINER | {"bandwidth": {"send_bytes_per_second": MIB}}, b=READER, c=TRAINER | {"want": []})
+async def test_preview_waits_while_a_published_model_arrives(start, a, b, c) -> None:
     await until_quiet(20)
     write(a, "model-5.bin", weights(5, 3 * SIZE))
     await trio.sleep(12)
-    write(a, "other.bin")
+    write(c, "other.bin")
     await trio.sleep(4)
     [preview] = b.peer._engine.core.machines.transfer.previews()
     assert preview.bytes_received == 0
