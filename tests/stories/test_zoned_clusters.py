@@ -126,7 +126,8 @@ def test_nothing_is_left_to_neighbours_that_will_not_download(size: int, keys: D
 @pytest.mark.parametrize(("size", "seconds"), [(MB, 7), (5 * MB, 2.5)])
 def test_neighbours_that_keep_nothing_delay_a_download_only_briefly(size: int, seconds: float) -> None:
     peers = [peer("taker", "eu"), peer("idle", "eu", count=5, keep_newest=0)]
-    found = run(peers, [publish(size, name="model-{n}", every=0.1, until=5.25)], copies=1)
+    models = [publish(size, name=name, at=5 + index / 10) for index, name in enumerate("abc")]
+    found = run(peers, models, copies=1)
     assert found.measures["copies"] == 3
     assert arrivals(found)[1] < seconds
 

@@ -87,10 +87,7 @@ class DownloadBacklog:
             self.await_source(record, holders, now)
             return
         self.unserved.pop(record.key)
-        if self.turns.defers(record, now):
-            self.queue.defer(record)
-            return
-        if self.deferrals.defers(record, holders, now) and self._availability.needs_peers(record):
+        if self._must_wait(record, holders, now):
             self.queue.defer(record)
             return
         # A linked origin that has not confirmed its copy has probably deleted it: those go last.
@@ -99,6 +96,17 @@ class DownloadBacklog:
         self.queue.put(
             record, self._demand.rank(record), scarcity, self._demand.urgency(record, holders, now)
         )
+
+    def _must_wait(self, record: Record, holders: list[PeerId], now: float) -> bool:
+        """Return whether a version waits for its turn, or for the copy of a neighbour."""
+        # The neighbour may give another checkpoint the turn. So only a file that the rest of its save needs
+        # waits for it within our turn.
+        if record.attrs.partners and self.turns.defers(record, now):
+            return True
+        if self.deferrals.defers(record, holders, now) and self._availability.needs_peers(record):
+            self.turns.remove(record.key)
+            return True
+        return not record.attrs.partners and self.turns.defers(record, now)
 
     def reject(self, record: Record, reason: str) -> Out:
         """Mark a record's content as invalid, so that it is never tried again."""
