@@ -30,6 +30,7 @@ _KILL_SECONDS: Final = 2.0  # from SIGTERM to SIGKILL
 _EARLY_POLL: Final = 0.1
 # The newest match's command waits at most this long for older matches. After later ones it runs again.
 _LAST_SECONDS: Final = 30.0
+_DOWNLOAD_SECONDS: Final = 2.0  # of that time, for their download: the newest checkpoint arrives first
 _STDERR: Final = 2
 _MAX_LOGGED_BYTES: Final = 2000
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd's, for the peer alone
@@ -129,7 +130,7 @@ class Announcer:
             self._queue(files, rule, newest, files.ledger.entries[newest])
 
     def _note_coming(self, slot: Slot, is_awaited: bool) -> None:
-        _, until = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
+        _, until = self._coming.pop(slot, (0, trio.current_time() + _DOWNLOAD_SECONDS))
         listed = self._planner.query.versions_by_author(slot) if is_awaited else []
         if listed and slot.path not in self._planner.users:
             self._coming[slot] = DeliveredPath.of(listed[0]).saved_ns, until
