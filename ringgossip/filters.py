@@ -68,6 +68,7 @@ class Filter(NamedTuple):
     conditions: Conditions = ()
     exclude: tuple[str, ...] = ()
     delivers: bool = False  # It stands for a rule of `deliver:`, whose patterns also apply inside folders.
+    is_inbox: bool = False  # That rule must also get the checkpoints that a rotation ends.
 
     def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
         """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
@@ -193,11 +194,12 @@ def _same(one: object, other: object) -> bool:
 
 # --- filters in node metadata -----------------------------------------------------------------
 # Each filter is one ability, `want:[KIND,GLOB,{KEY:VALUE},EXCLUDE...]` in JSON; that of a `deliver:` rule
-# begins with `take:`. A peer that does not see a filter does not count that node's copy, and chooses one more
-# holder. So a filter that is too long to advertise costs an extra copy, never a missing one.
+# begins with `take:`, and that of an inbox with `inbox:`. A peer that does not see a filter does not count
+# that node's copy, and chooses one more holder. So a filter that is too long to advertise costs an extra
+# copy, never a missing one.
 
-_WANT, _TAKE = "want:", "take:"
-_PREFIXES = (_WANT, _TAKE)
+_WANT, _TAKE, _INBOX = "want:", "take:", "inbox:"
+_PREFIXES = (_WANT, _TAKE, _INBOX)
 _MAX_WORD = 128  # the limit of every text in node metadata
 _MAX_BYTES = 400  # for all filters together: a third of the metadata's size limit
 
@@ -207,7 +209,7 @@ def with_filters(abilities: frozenset[str], filters: Iterable[Filter]) -> frozen
     ours: set[str] = set()
     for wanted in filters:
         fields = [wanted.kind, wanted.match, dict(wanted.conditions), *wanted.exclude]
-        prefix = _TAKE if wanted.delivers else _WANT
+        prefix = _INBOX if wanted.is_inbox else _TAKE if wanted.delivers else _WANT
         word = prefix + json.dumps(fields, separators=(",", ":"))
         is_valid = len(word) <= _MAX_WORD and word.isprintable()
         if is_valid and len("  ".join({*ours, word})) <= _MAX_BYTES:
@@ -231,9 +233,8 @@ def _read_word(word: str) -> Filter | None:
         case [str(kind), str(glob), dict(given), *exclude]:
             are_values = all(isinstance(value, Value) for value in given.values())
             if are_values and all(isinstance(pattern, str) for pattern in exclude):
-                return Filter(
-                    kind, glob, tuple(sorted(given.items())), tuple(exclude), word.startswith(_TAKE)
-                )
+                wanted = Filter(kind, glob, tuple(sorted(given.items())), tuple(exclude))
+                return wanted._replace(delivers=not word.startswith(_WANT), is_inbox=word.startswith(_INBOX))
     return None
 
 

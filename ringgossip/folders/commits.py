@@ -19,6 +19,9 @@ The last signed commit of each scope is remembered as `Sent`:
 
 If a commit is already waiting, a new one is merged into it. So on a slow link each commit that starts does
 arrive, those in between are skipped, and the author keeps copies of at most two.
+
+A commit with the next step of a series neither waits for the earlier steps nor needs them. Readers then
+choose the newest (`protocol/download/turns.py`), and a deleted step ends once any later one has arrived.
 """
 
 import math
@@ -35,8 +38,9 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED, is_committed
+from ringgossip.content.series import numbering_of, series_of
 from ringgossip.content.steps import Step
-from ringgossip.folders.tombstones import Replaced, is_protected, tombstone_attrs
+from ringgossip.folders.tombstones import Replaced, is_owed_to_an_inbox, is_protected, tombstone_attrs
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose
@@ -291,8 +295,8 @@ class Commits:
     def add(self, commit: Commit, now: float) -> Commit:
         """Queue a commit whose files are copied and checked; return it, or the one that it was merged into.
 
-        It is merged into the last waiting commit that overlaps its scope, unless that is being signed, or the
-        two have too many files for one save.
+        It is merged into the last waiting commit that overlaps its scope, unless that is being signed, or has
+        a file that this one deletes and an inbox takes.
         """
         self.committed |= commit.files
         self._forget(commit.deleted)
@@ -302,7 +306,9 @@ class Commits:
             files = {
                 name: file for name, file in last.files.items() if name not in commit.deleted
             } | commit.files
-            if not last.is_being_signed:
+            skipped = commit.deleted.intersection(last.files)
+            is_owed = any(self._query.has_inbox_for(self._kind, name) for name in skipped)
+            if not (last.is_being_signed or is_owed):
                 # One scope contains the other, so the shorter covers both.
                 last.scope = min(last.scope, commit.scope, key=len)
                 last.files, last.made_at = files, commit.made_at
@@ -344,9 +350,9 @@ class Commits:
     def take_due(self, now: float) -> list[Commit]:
         """Move the commits that can be signed now to `SIGNING`, and return them.
 
-        The oldest commit of a scope is due when no signed one is in transit there. It is also due as soon as
-        a second commit of that scope, which `add` could not merge, waits behind it. The driver must report
-        each outcome with `signed`, `postponed` or `refused`.
+        The oldest commit of a scope is due when it passes all that is in transit there. It is also due as
+        soon as a second commit of that scope, which `add` could not merge, waits behind it. The driver must
+        report each outcome with `signed`, `postponed` or `refused`.
         """
         due = []
         for commit in self.waiting:
@@ -354,7 +360,9 @@ class Commits:
             if commit is not first or commit.is_being_signed:
                 continue
             has_backlog = any(other.scope == commit.scope for other in later)  # Commits must not pile up.
-            if has_backlog or not self.is_in_transit(commit.scope, now):
+            unsent = {name for sent in self._sent_in(commit.scope) for name in sent.unsent}
+            passes_all = unsent == self._passed(unsent, commit.files)
+            if has_backlog or passes_all or not self.is_in_transit(commit.scope, now):
                 commit.advance(Event.DUE)
                 due.append(commit)
         return due
@@ -367,12 +375,21 @@ class Commits:
     def earlier(self, commit: Commit) -> list[str]:
         """Return the files of earlier commits in this scope that no other machine has yet.
 
-        Files that `commit` overwrites or deletes are left out. The records of `commit` will name the returned
-        files as part of their save, so that no reader gets this commit without them.
+        Files that `commit` overwrites, deletes or passes are left out. The records of `commit` will name the
+        returned files as part of their save, so that no reader gets this commit without them.
         """
-        names = (name for sent in self._sent_in(commit.scope) for name in sent.unsent)
-        staying = (name for name in names if name not in commit.files and name not in commit.deleted)
-        return [name for name in staying if overlaps(commit.scope, name)]
+        names = [name for sent in self._sent_in(commit.scope) for name in sent.unsent]
+        left_out = self._passed(names, commit.files).union(commit.files, commit.deleted)
+        return [name for name in names if name not in left_out and overlaps(commit.scope, name)]
+
+    def _passed(self, names: Iterable[str], later: Collection[str]) -> set[str]:
+        """Return the models among `names` that have a step, provided that `later` has another of each."""
+        stepped = {name for name in names if self._kind == "models" and numbering_of(name).step}
+        if not stepped or not stepped.isdisjoint(later):
+            return set()
+        is_joint = any(map(self.joint_step, filter(None, map(self.listed, stepped))))
+        is_continued = set(map(series_of, later)).issuperset(map(series_of, stepped))
+        return stepped if is_continued and not is_joint else set()
 
     def in_the_way(self, commit: Commit) -> list[tuple[Record, VersionAttributes]]:
         """Return the deleted names that must end first, because a file has become a folder or the reverse.
@@ -488,15 +505,36 @@ class Commits:
     def _poll_scope(self, scope: str, sent: Sent) -> Iterator[tuple[Record, VersionAttributes]]:
         """Yield one scope's due tombstones, and forget the deletions that are done or no longer apply.
 
-        A deleted name ends once the scope's last commit has arrived, or at once if it never reached another
-        machine. Nothing ends while a commit is being signed there, or if no file would remain.
+        A deleted name ends once the scope's last commit has arrived, or an earlier one that passes it; or at
+        once if it never reached another machine. Nothing ends while a commit is being signed there, or if no
+        file would remain.
         """
-        names = [name for name in sent.deleted if not sent.unsent or self._has_reached_nobody(name)]
-        if not names or any(commit.is_being_signed for commit in self.waiting_in(scope)):
+        if not sent.deleted or any(commit.is_being_signed for commit in self.waiting_in(scope)):
             return
-        # A reader must have the successors before it removes the deleted file. They are the commit's files
-        # or, if the commit only deletes, the files that remain in the scope.
-        staying = list(filter(None, map(self.listed, sent.names))) or self.records_in(scope)
+        names = [name for name in sent.deleted if not sent.unsent or self._has_reached_nobody(name)]
+        if names:
+            # A reader must have the successors before it removes the deleted file. They are the commit's
+            # files or, if the commit only deletes, the files that remain in the scope.
+            staying = list(filter(None, map(self.listed, sent.names))) or self.records_in(scope)
+            yield from self._tombstones(sent, names, staying)
+        if waiting := [name for name in sent.deleted.keys() - names if numbering_of(name).step]:
+            arrived = self._last_arrived(scope, sent)
+            arrived_at = arrived[0].attrs.published_at if arrived else 0
+            older = [name for name in waiting if sent.deleted[name][0] < arrived_at]
+            passed = self._passed(older, {record.name for record in arrived})
+            yield from self._tombstones(sent, sorted(passed), arrived)
+
+    def _last_arrived(self, scope: str, sent: Sent) -> list[Record]:
+        """Return the listed files of the latest commit of which other machines have them all."""
+        commits: dict[int, list[Record]] = {}
+        for record in (*self.records_in(scope), *filter(None, map(self.listed, sent.deleted))):
+            commits.setdefault(record.attrs.published_at, []).append(record)
+        latest_first = (commits[time] for time in sorted(commits, reverse=True))
+        return next((files for files in latest_first if all(map(self.is_copied, files))), [])
+
+    def _tombstones(
+        self, sent: Sent, names: list[str], staying: list[Record]
+    ) -> Iterator[tuple[Record, VersionAttributes]]:
         # A record has room to name only a few, so take the latest and largest.
         successors = nlargest(MAX_NAMED, staying, key=lambda record: (record.attrs.published_at, record.size))
         for name in names:
@@ -506,6 +544,8 @@ class Commits:
             if record is None or record.attrs.published_at != published_at or self._is_protected(name):
                 del sent.deleted[name]
                 self._only_here.discard(name)
+            elif is_owed_to_an_inbox(self._query, record):
+                continue
             elif successors and not self._awaits_other_machines(record, successors):
                 yield record, tombstone_attrs(record, how, successors)
 

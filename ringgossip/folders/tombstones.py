@@ -12,6 +12,7 @@ from ringgossip.content.order import mirror_series
 from ringgossip.content.record import Record, VersionAttributes, series_id
 from ringgossip.content.saves import SavedFile, pack_successors
 from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose
 
 
 class Replaced(Enum):
@@ -67,3 +68,11 @@ def is_abandoned(query: Queries, record: Record, now: float) -> bool:
     authors = (other.origin for other in query.named(record.kind, record.name) if not query.unlisted(other))
     is_in_use = any(query.is_living(author, now) for author in authors)
     return not is_in_use and query.may_publish(record.kind, record.name)
+
+
+def is_owed_to_an_inbox(query: Queries, record: Record) -> bool:
+    """Return whether a deleted file stays listed, because an inbox can get it only from our copy."""
+    is_only_here = (
+        query.is_ours(record) and query.holds(record) and not query.is_safe(record, Purpose.ROTATION)
+    )
+    return is_only_here and query.has_inbox_for(record.kind, record.name)

@@ -354,7 +354,7 @@ def rules_of(config: PeerConfig) -> RuleSettings:
     policy = {policy_key.attribute: getattr(config, policy_key.attribute) for policy_key in keys_of(Policy)}
     # A node wants what it delivers.
     policy["want_filters"] += tuple(
-        Filter(rule.kind, glob, exclude=rule.exclude, delivers=True)
+        Filter(rule.kind, glob, exclude=rule.exclude, delivers=True, is_inbox=rule.keeps_until_taken)
         for rule in config.deliver
         for glob in globs_of(rule.match)
     )

@@ -33,12 +33,12 @@ from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
 from ringgossip.folders.mirror.absences import Absences
 from ringgossip.folders.mirror.deletion_policy import DeletionPolicy
-from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, REASONS, MirrorReport
+from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, OWED, REASONS, MirrorReport
 from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_save
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
-from ringgossip.folders.tombstones import Replaced, tombstone_attrs
+from ringgossip.folders.tombstones import Replaced, is_owed_to_an_inbox, tombstone_attrs
 from ringgossip.protocol.peer import PeerCore
 
 # These pace the passes over a large folder.
@@ -127,7 +127,7 @@ class Mirror:
 
         There are three exceptions:
 
-        - A checkpoint stays while a pointer names it.
+        - A checkpoint stays while a pointer names it, or an inbox can get it only from us.
         - Another author's file stays unless a save has deleted it.
         - Our part of a checkpoint of several machines is not released when idle.
         """
@@ -156,6 +156,8 @@ class Mirror:
             self._copies.note_use(verdict, now)
             if _is_named(verdict.records, pointers):
                 self._report.hold(verdict, NAMED, now)
+            elif any(is_owed_to_an_inbox(self._query, record) for record in verdict.records):
+                self._report.hold(verdict, OWED, now)
             elif policy.may_end(settling, verdict, now) and not policy.may_be_a_mistake(settling, verdict):
                 # `may_end` is the table's third column. `may_be_a_mistake` protects another author's files,
                 # unless a save has deleted and replaced them. Our own files end even if they were deleted by

@@ -24,6 +24,7 @@ _REPORT_AFTER: Final = 15.0  # seconds since the deletion
 _REPORT_UNSENT_AFTER: Final = 60.0
 
 NAMED: Final = "a pointer names them"
+OWED: Final = "an inbox has yet to download them"
 NOT_OURS: Final = "their author is gone, and no save deleted them"
 _UNREPLACED: Final = "no later save in the folder replaces them"
 REASONS: Final = {
@@ -49,7 +50,7 @@ class MirrorReport:
 
     def hold(self, verdict: Replacement, reason: str, now: float) -> None:
         """Note why the deleted files of a verdict stay in the cluster. A short wait is not reported."""
-        is_usual = reason == REASONS[ReplacementState.SUCCESSOR_UNSENT]
+        is_usual = reason in (OWED, REASONS[ReplacementState.SUCCESSOR_UNSENT])
         if now >= self._absences.deleted_at(verdict) + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
             self._held.setdefault(reason, []).extend(record.name for record in verdict.records)
 

@@ -207,6 +207,7 @@ class Queries(MemberQueries):
         self.unsent_since = m.unsent_versions.unsent_since
         self.has_more_under_way = m.unsent_versions.has_more_under_way
         self.has_receiver = m.unsent_versions.has_receiver
+        self.has_inbox_for = m.unsent_versions.has_inbox_for
         self.expects_receiver = m.unsent_versions.expects_receiver
 
         # The bucket.

@@ -58,6 +58,12 @@ class Cluster:
     def has_receiver(self, kind):
         return self.has_readers
 
+    def is_ours(self, record):
+        return True
+
+    def has_inbox_for(self, kind, name):
+        return False
+
     def wall(self, now):
         return now
 

@@ -112,3 +112,23 @@ async def test_checkpoints_that_retention_has_ended_stay(start, a, b):
 async def test_inbox_with_replace_follows_deletions(start, a, b):
     await rotate(a, FOLDERS, 1, 2)
     assert shown(b).keys() == files(FOLDERS, 2)
+
+
+@pytest.mark.parametrize("commits", [False, True], ids=["observed", "committed"])
+def test_slow_inbox_without_another_holder_gets_every_checkpoint(tmp_path, commits):
+    trainer = {"share": [MODELS | {"mirror": True, "commits": commits}]}
+
+    @on(a=trainer, b=INBOX | {"bandwidth": {"receive_bytes_per_second": 50_000}})
+    async def story(start, a, b):
+        for step in range(1, 8):
+            write(a, f"step-{step}/model", size=1_500_000)
+            write(a, f"step-{step}/optimizer")
+            delete(a, *[f"step-{step - 1}"] * (step > 1))
+            if commits:
+                await a.peer.commit(a.work / "models")
+            await trio.sleep(10)
+        await trio.sleep(200)
+        assert shown(b).keys() == files(FOLDERS, *range(1, 8))
+        assert {artifact.name for artifact in a.peer.artifacts("models")} == files(FOLDERS, 7)
+
+    story(tmp_path)

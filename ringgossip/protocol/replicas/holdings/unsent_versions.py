@@ -162,6 +162,16 @@ class UnsentVersions:
         alive = self._context.membership.alive()
         return self._placement.bucket.takes(kind) or any(self._can_receive(peer, kind) for peer in alive)
 
+    def has_inbox_for(self, kind: str, name: str) -> bool:
+        """Return whether a living member has an inbox that takes this name of ours."""
+        alive = (peer for peer in self._context.membership.alive() if self._can_receive(peer, kind))
+        return any(
+            wanted.is_inbox and wanted.matches(kind, name, {})
+            for member in filter(None, map(self._rules.candidate, alive))
+            if member.reader is None or member.reader.may_read(kind, self._context.name, name)
+            for wanted in member.filters
+        )
+
     def expects_receiver(self, kind: str) -> bool:
         """Return whether a seed, our bucket or a recently lost member may soon take this kind.
 
