@@ -25,6 +25,7 @@ from operator import attrgetter
 from ringgossip._base.bit_set import without
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.pointers import is_saved_pointer
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Out, RandomSource, RouteFailed, RouteWorked, Send
@@ -293,7 +294,7 @@ class RequestScheduler:
 
     def _fill_thin(self, ready: list[ChunkSource], pulls: list[Pull], now: float) -> Out:
         """Send requests one at a time, each to the source that is next in fair order."""
-        out: Out = []
+        out = self._ask_for_pointers(ready, pulls, now)
         while self._may_ask(now):
             for source in self._fairness.in_turn(ready, pulls, now):
                 asked = self._ask(source, pulls, now)
@@ -303,6 +304,18 @@ class RequestScheduler:
                 ready.remove(source)
             else:
                 break
+        return out
+
+    def _ask_for_pointers(self, ready: list[ChunkSource], pulls: list[Pull], now: float) -> Out:
+        """Request the few bytes of a save's `latest` even while our rate limit is in debt.
+
+        The next save overwrites it, and its checkpoint could then never be delivered.
+        """
+        pointers = [pull for pull in pulls if is_saved_pointer(pull.record)] if self._bucket.rate else []
+        out: Out = []
+        for source in ready if pointers else ():
+            while asked := self._ask(source, pointers, now):
+                out += asked
         return out
 
     def refill(self, source: ChunkSource | None, now: float, alone: bool = False) -> Out:

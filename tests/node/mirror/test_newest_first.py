@@ -119,3 +119,55 @@ async def test_small_model_does_not_wait_for_a_large_one(start, trainer, worker)
     write(trainer, "policy-1.bin", 9_000_000)
     await trio.sleep(30)
     assert tree(worker) == ["policy-1.bin"]
+
+
+@pytest.mark.parametrize("kept", [3, 100])
+@pytest.mark.parametrize("layout", ["file", "two files"])
+def test_slow_worker_is_at_most_seven_commits_behind(tmp_path, layout, kept):
+    @on(trainer={"share": [MODELS | {"mirror": True, "commits": True}]}, worker=SLOW)
+    async def story(start, trainer, worker):
+        lags = []
+        for step in range(1, 30):
+            save_step(trainer, LAYOUTS[layout], step)
+            delete_step(trainer, LAYOUTS[layout], step - kept)
+            await trainer.peer.commit(trainer.work / "models")
+            await trio.sleep(SAVE_SECONDS)
+            lags.append(step - max(whole_steps(worker, LAYOUTS[layout]), default=0))
+        assert max(lags) <= 7, str(lags)
+        assert len(whole_steps(worker, LAYOUTS[layout])) <= kept
+
+    story(tmp_path)
+
+
+@on(
+    trainer=MIRROR,
+    worker=SLOW | {"deliver": [MODELS | {"run": ["sh", "-c", "echo $RINGGOSSIP_NAME >> ../ran"]}]},
+)
+async def test_command_for_the_newest_does_not_wait_for_older_downloads(start, trainer, worker):
+    await worker.stop()
+    for step in range(1, 6):
+        save_step(trainer, LAYOUTS["file"], step)
+        await trio.sleep(SAVE_SECONDS)
+    await start(worker)
+    with trio.fail_after(100):
+        while not (worker.work / "ran").exists():
+            await trio.sleep(0.5)
+    assert tree(worker) == ["model-5.bin"]
+
+
+@pytest.mark.parametrize("others", [{}, {"fast": FAST}], ids=["alone", "beside a fast reader"])
+def test_slow_worker_fetches_the_pointer_of_the_checkpoint_that_it_downloads(tmp_path, others):
+    layout = ["global_step_{}/actor.bin", "global_step_{}/critic.bin"]
+
+    @on(trainer=MIRROR, worker=SLOW, **others)
+    async def story(start, trainer, worker, *_):
+        lags = []
+        for step in range(1, 30):
+            save_step(trainer, layout, step)
+            (trainer.work / "models/latest").write_text(f"global_step_{step}")
+            delete_step(trainer, layout, step - 2)
+            await trio.sleep(SAVE_SECONDS)
+            lags.append(step - max(whole_steps(worker, layout), default=0))
+        assert max(lags) <= 7, str(lags)
+
+    story(tmp_path)
