@@ -272,7 +272,10 @@ class WaitForAll:
 
     def _why_late(self, record: Record) -> str:
         if self._query.holds(record):
-            return "it has arrived; if an interrupted save is in its place, move that away"
+            return (
+                "it has arrived, and may wait for the rest of its save; "
+                "if an interrupted save is in its place, move that away"
+            )
         return "it has not arrived; see `ringgossip explain`"
 
     def _due(self, folder: Destination, slot: Slot) -> list[Record]:
