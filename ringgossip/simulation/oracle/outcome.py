@@ -1,6 +1,5 @@
 """The guarantees that hold in the end, once faults have stopped and the cluster has had time."""
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -205,7 +204,7 @@ class Outcome:
 
     def _space(self, here: Machine, shown: VisibleState) -> Iterator[Violation]:
         oracle, ledger = self._oracle, self._ledger
-        counted: Counter[str] = Counter()  # toward `keep:`
+        counted: dict[str, set[object]] = {}  # toward `keep:`: files, and the saves of models
         for key in dict.fromkeys(record.key for record in here.held):
             held = sorted((one for one in here.held if one.key == key), key=lambda one: one.sequence)
             newest, what = here.known.get(key, held[-1]), f"{here.name} has {', '.join(map(label, held))}"
@@ -217,7 +216,12 @@ class Outcome:
                 yield Violation("latest_counts", "an offloaded version came back to its author", what)
             if (here.name, key) in oracle.pins:
                 continue
-            counted[key.kind] += key.origin != here.name and not self._may_be_leased(here, key)
+            if key.origin != here.name and not self._may_be_leased(here, key):
+                attrs = held[-1].attrs
+                is_of_save = key.kind == "models" and attrs.partners
+                counted.setdefault(key.kind, set()).add(
+                    (key.origin, attrs.published_at) if is_of_save else key
+                )
             if all(one.attrs.offloaded and one.root != newest.root for one in held):
                 continue  # A later file's expiry does not end these.
             is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1
@@ -245,7 +249,7 @@ class Outcome:
             if KINDS[key.kind].has_games and self._redundant(held) > 2 * (versions - 1):
                 yield Violation("space_returns", "a predecessor without games of its own stays", what)
         for kind, limit in here.keeps.items():
-            if limit is None or counted[kind] <= limit:
+            if limit is None or len(counted.get(kind, ())) <= limit:
                 continue
             if not shown.explains_keep:
                 yield Violation("reports_true", "`keep:` is exceeded, and `status` is silent", here.name)
