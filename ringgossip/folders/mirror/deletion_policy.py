@@ -110,15 +110,18 @@ class DeletionPolicy:
                 yield verdict
                 continue
 
+            series = {series_of(file.record.name) for file in gone}
+            is_followed = any(latest.get(series_of(file.record.name), 0) > file.added_at for file in gone)
             # Remember a new series: the program may delete its first checkpoint before that is uploaded.
             for new_save in () if deletion.replaced_by else self._new_saves(settling, deletion, files):
-                deletion.replaced_by = deletion.replaced_by or successors.in_new_save(gone, new_save)
+                # If a killed save has followed, the folder was not emptied, and another job replaces nothing.
+                if not is_followed or any(series_of(new.record.name) in series for new in new_save.files):
+                    deletion.replaced_by = deletion.replaced_by or successors.in_new_save(gone, new_save)
             if deletion.replaced_by:
                 yield self._replaced_by(verdict, deletion.replaced_by)._replace(is_of_series=False)
                 continue
 
             # A trainer that keeps its best step may delete its last one first, and then save the next.
-            is_followed = any(latest.get(series_of(file.record.name), 0) > file.added_at for file in gone)
             may_be_saving = is_followed or save is None or now < deletion.at + LONGEST_WAIT
             if not may_be_saving and (earlier := successors.earlier_in_series(gone)):
                 verdict = self._replaced_by(verdict, earlier)._replace(is_earlier=True)

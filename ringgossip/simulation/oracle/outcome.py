@@ -218,10 +218,8 @@ class Outcome:
                 continue
             if key.origin != here.name and not self._may_be_leased(here, key):
                 attrs = held[-1].attrs
-                is_of_save = key.kind == "models" and attrs.partners
-                counted.setdefault(key.kind, set()).add(
-                    (key.origin, attrs.published_at) if is_of_save else key
-                )
+                unit = (key.origin, attrs.published_at) if key.kind == "models" and attrs.partners else key
+                counted.setdefault(key.kind, set()).add(unit)
             if all(one.attrs.offloaded and one.root != newest.root for one in held):
                 continue  # A later file's expiry does not end these.
             is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1

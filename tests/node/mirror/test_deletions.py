@@ -123,3 +123,14 @@ async def test_data_follows_deletions_with_its_next_save(run: Run) -> None:
     assert run.delivered() == {"a.bin", "b.bin"}
     await run.save("all.bin")
     assert run.delivered() == {"all.bin"}
+
+
+@on_peers()
+async def test_first_save_of_another_job_replaces_no_step_of_a_killed_one(run: Run) -> None:
+    for step in (1, 2):
+        await run.save(f"a/actor-{step}.pt", f"a/critic-{step}.pt")
+    await run.save(
+        "a/actor-3.pt", delete="a/actor-1.pt a/critic-1.pt a/actor-2.pt a/critic-2.pt", rest=2 * LONG
+    )
+    await run.save("b/checkpoint-1/model.bin", rest=LONG)
+    assert files(run) >= {"a/actor-2.pt", "a/critic-2.pt", "b/checkpoint-1/model.bin"}
