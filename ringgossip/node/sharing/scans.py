@@ -81,6 +81,7 @@ class WholeScans:
     def start(self, nursery: trio.Nursery) -> None:
         if self._attempts.share.finishes_early or self._judges_touches:
             self.events.open(self._attempts.share.folder)
+            self._running = trio.CancelScope()  # A bug may have ended an earlier run.
             nursery.start_soon(self._run_events)
 
     async def _run_events(self) -> None:
