@@ -1,7 +1,7 @@
 """All deliveries of one peer: routes events and reloads to the folders, and reports their problems."""
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -202,6 +202,10 @@ class Deliveries:
     def content_at(self, real: Path) -> Target | None:
         """Return what was delivered to this resolved path."""
         return next(filter(None, (one.content_at(real) for one in self._all())), None)
+
+    def lacks_skipped(self, real: Path, files: Collection[str]) -> bool:
+        """Return whether this resolved path is a delivered folder that still lacks its skipped files."""
+        return any(destination.lacks_skipped(real, files) for destination in self._destinations.values())
 
     async def owns(self, real: Path) -> bool:
         """Return whether this resolved path holds an unmodified delivery, which must not be published.

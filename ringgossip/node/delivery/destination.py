@@ -204,6 +204,14 @@ class Destination:
             return None
         return Target.of(entry.key.kind, entry.key.name, entry.contents[-1].root)
 
+    def lacks_skipped(self, real: Path, files: Iterable[str]) -> bool:
+        """Return whether a folder was delivered without some files, and `files` still has none of those."""
+        entry = self.entry_at(real)
+        if entry is None or not any(content.part for content in entry.contents):
+            return False
+        rule = self.planner.rule_for(entry.key)
+        return rule is None or not any(map(rule.excluded_inside(entry.key.name).has, files))
+
     async def owns(self, real: Path) -> bool:
         """Return whether `real` is an unmodified delivery, or inside a delivered folder."""
         # A folder on a file server that hangs must not stop the publications from other folders.

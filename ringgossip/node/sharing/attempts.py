@@ -238,6 +238,12 @@ class Attempts:
                 return False
             delivered = [path for path in paths if await self.deliveries.owns(path)]
             if not delivered:
+                files = [path.removeprefix(name) for path in self.scanner.paths_of(name)]
+                if self.deliveries.lacks_skipped(real, files):
+                    raise OperationFailed(
+                        "it was delivered without the files that this node skips, and other nodes would lose "
+                        "those: change it on a node that has them, or rename it"
+                    )
                 return False
             if delivered == [real] and self._is_counting_link(name, real):
                 # No program has saved it here. Like a file found at startup, it must not replace a newer one.

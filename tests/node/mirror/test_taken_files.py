@@ -394,3 +394,15 @@ async def test_trainer_that_skips_keeps_its_own_files_and_publishes_no_delivery(
     assert tree(b) == paths("checkpoint-1")
     assert [artifact.origin for artifact in c.peer.artifacts()] == ["a"]
     assert len(await a.peer.wait_for_all("models")) == 1
+
+
+@on(a=TRAINER, b=TRAINER | reader(exclude=["optimizer.pt"]), c=reader())
+async def test_edit_of_a_checkpoint_without_its_optimizer_is_not_published(start, a, b, c) -> None:
+    await save(a, "checkpoint-1")
+    write(b, "checkpoint-1", {"config.json": 21})
+    await trio.sleep(120)
+    assert tree(c) == paths("checkpoint-1", SIZES)
+    assert "this node skips" in str(problems(b))
+    saved = write(b, "checkpoint-1", dict.fromkeys(SIZES, 50))
+    await trio.sleep(120)
+    assert (c.work / "models/checkpoint-1/optimizer.pt").read_bytes() == (saved / "optimizer.pt").read_bytes()
