@@ -14,6 +14,7 @@ from ringgossip.node.faults import Faults
 from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.watcher import SharedFolder
 from tests.helpers.facts import says
 from tests.helpers.peers import CLUSTER, make_cluster
 from tests.helpers.waiting import TIMEOUT, until_async
@@ -70,6 +71,19 @@ async def test_a_bug_in_one_publication_leaves_the_other_files_of_its_folder(tmp
     async with open_runtime_peer(config(tmp_path, "alice", share=(share,))) as alice:
         await until_async(lambda: len(alice.artifacts()) >= 2 and alice.status()["faults"]["count"])
         assert alice.status()["faults"]["last"].startswith(f"the publication of {folder}")
+
+
+@pytest.mark.slow
+async def test_mirror_starts_again_after_a_bug(tmp_path, monkeypatch) -> None:
+    make_cluster(tmp_path, "alice")
+    folder = tmp_path / "shared"
+    folder.mkdir()
+    (folder / "a.pth").write_bytes(os.urandom(1000))
+    failing_once(monkeypatch, SharedFolder, "_follow_up")
+    share = ShareFolder(kind="models", folder=folder, mirror=True, settle_seconds=0.1)
+    async with open_runtime_peer(config(tmp_path, "alice", share=(share,))) as alice:
+        await until_async(alice.artifacts)
+        assert alice.status()["faults"]["count"] == 1
 
 
 async def test_peer_keeps_working_after_a_background_task_fails(tmp_path, monkeypatch) -> None:

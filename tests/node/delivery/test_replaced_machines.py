@@ -245,7 +245,7 @@ def test_replacement_receives_what_is_left_of_a_file_whose_last_version_is_lost(
     async def story(start, a, b):
         play(b, name, *OLD)
         await finds(a, *OLD)
-        with patch.object(Lifecycle, "_start", return_value=[]):  # No download begins.
+        with patch.object(Lifecycle, "start", return_value=[]):  # No download begins.
             play(b, name, "announced")
             query = a.peer._engine.core.query
             await until_async(lambda: query.record(ArtifactKey("games", "b", name)).sequence == 2)
