@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum, auto
 from heapq import merge
-from posixpath import splitext
+from posixpath import basename, splitext
 from typing import Final, NamedTuple
 
 from ringgossip.content.markers import is_marker
@@ -215,7 +215,8 @@ class Successors:
         largest = max(gone, key=lambda file: file.record.size)
         if not any(_may_be_weights(file.record) for file in gone):
             return self._beside(largest.record, later)
-        weights = [file for file in later if _is_like_weights(file.record, largest.record)]
+        alike = (file for file in later if _is_like_weights(file.record, largest.record))
+        weights = [file for file in alike if not _is_nondescript(file.record, largest.record)]
         if any(self._takes_place(file, largest, save) for file in weights):
             return _largest_first([file.record for file in later])
         return []
@@ -289,6 +290,14 @@ def _is_like_weights(record: Record, old: Record) -> bool:
     has_same_suffix = splitext(record.name)[1] == splitext(old.name)[1]
     is_named_so = has_checkpoint_suffix(record.name) or numbering_of(record.name).is_labelled
     return _may_be_weights(record) and (record.is_folder or has_same_suffix or is_named_so)
+
+
+def _is_nondescript(record: Record, old: Record) -> bool:
+    """Return whether only its lack of a suffix makes a file look like `old`, as with `README`."""
+    name = record.name
+    if record.is_folder or splitext(name)[1] or numbering_of(name).step:
+        return False
+    return basename(name) != basename(old.name)
 
 
 def _largest_first(records: list[Record]) -> list[Record]:
