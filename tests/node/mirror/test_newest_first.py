@@ -52,8 +52,14 @@ def whole_steps(machine, layout: list[str]) -> list[int]:
     return sorted(step for step in steps if all(path.format(step) in files for path in layout))
 
 
-@pytest.mark.parametrize("others", [{}, {"fast": FAST}], ids=["alone", "beside a fast reader"])
-@pytest.mark.parametrize("rotates", [False, True], ids=["all kept", "two kept"])
+@pytest.mark.parametrize(
+    "others",
+    [{}, pytest.param({"fast": FAST}, marks=pytest.mark.release)],
+    ids=["alone", "beside a fast reader"],
+)
+@pytest.mark.parametrize(
+    "rotates", [pytest.param(False, marks=pytest.mark.release), True], ids=["all kept", "two kept"]
+)
 @pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
 def test_slow_worker_is_at_most_seven_saves_behind(tmp_path, layout, rotates, others):
     @on(trainer=MIRROR, worker=SLOW, **others)
@@ -122,7 +128,7 @@ async def test_small_model_does_not_wait_for_a_large_one(start, trainer, worker)
 
 
 @pytest.mark.parametrize("kept", [3, 100])
-@pytest.mark.parametrize("layout", ["file", "two files"])
+@pytest.mark.parametrize("layout", [pytest.param("file", marks=pytest.mark.release), "two files"])
 def test_slow_worker_is_at_most_seven_commits_behind(tmp_path, layout, kept):
     @on(trainer={"share": [MODELS | {"mirror": True, "commits": True}]}, worker=SLOW)
     async def story(start, trainer, worker):

@@ -200,6 +200,7 @@ async def test_drained_trainer_without_keys_has_sent_all_tombstones(start: Start
     for name in step(3):
         write(b, name)
     shutil.rmtree(b.work / "models/step-2")
+    await trio.sleep(0.01)  # Virtual time stands still in a scan, so one from before the save would count.
     assert (await b.peer.drain(60)).complete
     await b.stop()
     await trio.sleep(10)
