@@ -20,8 +20,8 @@ The last signed commit of each scope is remembered as `Sent`:
 If a commit is already waiting, a new one is merged into it. So on a slow link each commit that starts does
 arrive, those in between are skipped, and the author keeps copies of at most two.
 
-A commit with the next step of a series neither waits for the earlier steps nor needs them. Readers then
-choose the newest (`protocol/download/turns.py`), and a deleted step ends once any later one has arrived.
+A commit with the next step of a series *passes* the earlier steps: it neither waits for them nor needs them.
+Readers choose the newest (`protocol/download/turns.py`), and a deleted step ends once a later one is copied.
 """
 
 import math
