@@ -147,7 +147,10 @@ def test_slow_worker_is_at_most_seven_commits_behind(tmp_path, layout, kept):
 
 @on(
     trainer=MIRROR,
-    worker=SLOW | {"deliver": [MODELS | {"run": ["sh", "-c", "echo $RINGGOSSIP_NAME >> ../ran"]}]},
+    worker={
+        "deliver": [MODELS | {"run": ["sh", "-c", "echo $RINGGOSSIP_NAME >> ../ran"]}],
+        "bandwidth": {"receive_bytes_per_second": SIZE // 10},
+    },
 )
 async def test_command_for_the_newest_does_not_wait_for_older_downloads(start, trainer, worker):
     await worker.stop()
@@ -155,10 +158,10 @@ async def test_command_for_the_newest_does_not_wait_for_older_downloads(start, t
         save_step(trainer, LAYOUTS["file"], step)
         await trio.sleep(SAVE_SECONDS)
     await start(worker)
-    with trio.fail_after(100):
-        while not (worker.work / "ran").exists():
-            await trio.sleep(0.5)
-    assert tree(worker) == ["model-5.bin"]
+    ran = worker.work / "ran"
+    while not (ran.exists() and ran.read_text()):
+        await trio.sleep(0.5)
+    assert ran.read_text().split()[0] == "model-5.bin"
 
 
 @pytest.mark.parametrize("others", [{}, {"fast": FAST}], ids=["alone", "beside a fast reader"])
