@@ -450,6 +450,11 @@ class Record:
         return self.signature == NO_SIGNATURE
 
     @property
+    def is_overwritten(self) -> bool:
+        """Whether its name has had an earlier version since it last ended."""
+        return self.sequence > self.attrs.since + 1
+
+    @property
     def is_folder(self) -> bool:
         """Whether its content is a whole folder (`content/folders.py`)."""
         return is_folder_name(self.name)

@@ -22,6 +22,8 @@ arrive, those in between are skipped, and the author keeps copies of at most two
 
 A commit with the next step of a series *passes* the earlier steps: it neither waits for them nor needs them.
 Readers choose the newest (`protocol/download/turns.py`), and a deleted step ends once a later one is copied.
+Nor does a commit wait for a model that it overwrites, once the download of that has begun. When the disk
+`is_tight`, the steps that were passed lose their private copies, even if an inbox has yet to get them.
 """
 
 import math
@@ -143,6 +145,7 @@ class Commits:
         self.committed: dict[str, FileState] = {}  # each file as its last commit has found it
         self.waiting: list[Commit] = []
         self.sent: dict[str, Sent] = {}  # by scope; the latest is last
+        self.is_tight = False  # The next commit might have no room for its copies. The driver sets this.
         self._seen: set[str] = set()  # in the folder since the start, so their absence is a deletion
         self._first_scan: Mapping[str, FileState] | None = None  # of the whole folder
         self._only_here: set[str] = set()  # new names since the start that have reached no other machine
@@ -361,11 +364,17 @@ class Commits:
                 continue
             has_backlog = any(other.scope == commit.scope for other in later)  # Commits must not pile up.
             unsent = {name for sent in self._sent_in(commit.scope) for name in sent.unsent}
+            overwritten = filter(None, map(self.listed, unsent.intersection(commit.files)))
+            unsent -= {record.name for record in overwritten if self._is_reserved(record)}
             passes_all = unsent == self._passed(unsent, commit.files)
             if has_backlog or passes_all or not self.is_in_transit(commit.scope, now):
                 commit.advance(Event.DUE)
                 due.append(commit)
         return due
+
+    def _is_reserved(self, record: Record) -> bool:
+        """Return whether a node has begun to download a model, so that we keep it although it is replaced."""
+        return self._kind == "models" and self._query.is_pulled(record.root)
 
     def is_in_transit(self, scope: str, now: float) -> bool:
         """Return whether a node is downloading the first copy of a commit, or is about to."""
@@ -544,7 +553,7 @@ class Commits:
             if record is None or record.attrs.published_at != published_at or self._is_protected(name):
                 del sent.deleted[name]
                 self._only_here.discard(name)
-            elif is_owed_to_an_inbox(self._query, record):
+            elif not self.is_tight and is_owed_to_an_inbox(self._query, record):
                 continue
             elif successors and not self._awaits_other_machines(record, successors):
                 yield record, tombstone_attrs(record, how, successors)
@@ -563,11 +572,13 @@ class Commits:
     def may_release_copy(self, record: Record) -> bool:
         """Return whether a version may be served from the user's file, so that its private copy can go.
 
-        Another machine must have the version. A file in a `joint_step` also needs two later steps to exist.
+        Another machine must have the version, or the disk is tight and a later commit has passed it.
+        A file in a `joint_step` also needs two later steps to exist.
         Say that the job deletes `step-5/` as it saves `step-6/`, and the only other holder of our file is one
         of its machines, which dies in that save. The job must then resume from our private copy.
         """
-        if not self.is_copied(record):
+        is_passed = not any(record.name in sent.unsent for sent in self.sent.values())
+        if not (self.is_copied(record) or (self.is_tight and is_passed)):
             return False
         if (step := self.joint_step(record)) is None:
             return True

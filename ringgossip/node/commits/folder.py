@@ -45,6 +45,7 @@ _SCAN_INTERVAL: Final = 1.0
 _MAX_SCAN_DUTY: Final = 0.05
 _MAX_PAUSE: Final = 30.0
 _ROOM_TIMEOUT: Final = 10.0  # Old versions are evicted to make room only at the next check of the disk.
+_SAVES_OF_ROOM: Final = 4  # The next commit needs three: for the save, its copy, and the save after it.
 _NOT_COMMITTED: Final = "it has changed since the last commit"
 _LEFTOVER: Final = "it is from before the start, and the cluster has a later version; to send it, touch it"
 
@@ -180,9 +181,9 @@ class CommittedFolder:
             names += commits.earlier(commit)
             # Check and store it. `joined` is this commit, or the waiting one that it was merged into.
             joined = await self.sender.accept(commit)
-        await self._scanners.call(
-            partial(self._close_files_if_tight, sum(file.signature.size for file in changes.files.values()))
-        )
+        size = sum(file.signature.size for file in changes.files.values())
+        await self._scanners.call(partial(self._close_files_if_tight, size))
+        commits.is_tight = await self._scanners.call(self._engine.store.room) < _SAVES_OF_ROOM * size
         await self._await_signing(joined, deadline)
         if lacks_room:
             await self._await_replicas(scope, deadline, "the commit is lost if you change its files now")

@@ -17,6 +17,7 @@
   peer that holds that very version.
 """
 
+from ringgossip.content.chunks import TINY_BYTES
 from collections.abc import Callable
 from operator import attrgetter
 
@@ -134,19 +135,31 @@ class Lifecycle:
             return False
         by_author = (pull for pull in self._slots.by_key.values() if pull.record.origin == record.origin)
         if partners:
-            related = [pull for pull in by_author if pull.record.name in partners]
+            related = [pull for pull in by_author if self._is_of_same_files(pull.record, record)]
+            saved_at = record.attrs.published_at
         else:
             related = [pull for pull in by_author if index_of(pull.record.name) == index]
-        earlier = (pull for pull in related if pull.record.attrs.published_at < record.attrs.saved_at)
+            saved_at = record.attrs.saved_at  # Without a mirror, each shard is published on its own.
+        earlier = (pull for pull in related if pull.record.attrs.published_at < saved_at)
         return any(now < self._last_served(pull, now) + STALLED for pull in earlier)
 
+    def _is_of_same_files(self, pulled: Record, record: Record) -> bool:
+        """Return whether two saves have a name in common, as `model_5.pt` and `model_8.pt` have `last.pt`."""
+        if self._demand.is_for_others(pulled) and not self._demand.is_for_others(record):
+            return False
+        if pulled.name in partners_of(record):
+            return True
+        return record.size > TINY_BYTES and record.name in partners_of(pulled)
+
     def _last_served(self, pull: Pull, now: float) -> float:
-        """Return when a download last advanced. Part of a save also does while it queues on a link."""
-        if not _is_part_of_save(pull.record) or not (pull.asked or pull.offered()):
+        """Return when a download last advanced. A model also does while it queues on a link or our limit."""
+        is_checkpoint = pull.record.kind == "models" or _is_part_of_save(pull.record)
+        if not is_checkpoint or not (pull.asked or pull.offered()):
             return pull.last_progress
         sources = filter(None, map(self._scheduler.sources.get, pull.holders))
         answering = (source for source in sources if now >= source.slow_until)
-        return max([pull.last_progress, *(source.last_progress for source in answering)])
+        limited_until = min(now, self._scheduler.limited_until)
+        return max([pull.last_progress, limited_until, *(source.last_progress for source in answering)])
 
     def _is_preview_of(self, pull: Pull, record: Record) -> bool:
         """Return whether a download is of this version's preview, and has fetched what the version needs."""
@@ -162,7 +175,7 @@ class Lifecycle:
         pull.record = record
         pull.urgency = urgency
         pull.rank = self._demand.rank(record, pull.lane)
-        pull.reserves_source = self._backlog.turns.has_turn(record)
+        pull.reserves_source = _may_go_soon(record)
         pull.last_progress = pull.search_at = now
         self._slots.add(pull)
         out = [*self.delete_partials(self._backlog.quotas.charge_download(record)), TakeOverPreview(record)]
@@ -180,7 +193,7 @@ class Lifecycle:
         lane = self._demand.lane(record)
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.from_bucket = self._availability.from_bucket(record)
-        pull.reserves_source = self._backlog.turns.has_turn(record)  # Its trainer may delete it soon.
+        pull.reserves_source = _may_go_soon(record)
         self._slots.add(pull)
         pull.skipping = self._demand.skipping(record)
         if self._inventory.holds_content(record) and not self._inventory.is_thin(record):
@@ -354,6 +367,11 @@ class Lifecycle:
         out = self._backlog.backoff.clear(pull.record.key)
         out += self.delete_partials(self._backlog.quotas.refund_download(pull.record.key))
         return [*out, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]
+
+
+def _may_go_soon(record: Record) -> bool:
+    """Return whether a trainer's next save may delete or overwrite a version before it has arrived."""
+    return record.kind == "models" and record.size > TINY_BYTES and not record.is_preview
 
 
 def _is_part_of_save(record: Record) -> bool:

@@ -36,7 +36,7 @@ from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.rate_limits import LATE, TokenBucket
-from ringgossip.protocol.policy.download_order import SizeClass
+from ringgossip.protocol.policy.download_order import SizeClass, is_rank_of_backup
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
@@ -55,6 +55,7 @@ _ROUND_SECONDS = 0.02  # rounds are at least this far apart.
 # takes eight times as long.
 _WHOLE_SHARE, _DELTA_GAIN, _MAX_SLOWDOWN = 0.5, 4, 8
 _STARVED_RANK = -1  # the rank of a starved download; precedes every other
+_BOOST_EVERY = 9  # On a slow link, starved downloads get at most one in this many requests.
 _MAX_STRIKE_ENTRIES = 4096  # disconnected peers whose wrong chunks are remembered
 _outstanding, _rank = attrgetter("outstanding"), attrgetter("rank")
 
@@ -88,6 +89,7 @@ class RequestScheduler:
         self._suspected = suspected
         self._pulls = pulls
         self._boost_at = now
+        self._since_boost = 0  # requests for chunks
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
         self.sources: dict[PeerId, ChunkSource] = {}
@@ -109,6 +111,7 @@ class RequestScheduler:
         self._found_late: dict[bytes, LateChunks] = {}  # per-round cache, by root
         self._working: dict[bytes, int] = {}  # per-round cache: root -> active partial holders
         self.ask_at = NEVER  # when a bucket or an overdue chunk allows the next request
+        self.limited_until = -NEVER  # the end of the last wait for our total rate limit
         self._filled_at = -NEVER
         self._short = False  # The last round ran out of budget or tokens and may have skipped a source.
         self._owed = 0  # per-round cache of `bytes_in_flight`
@@ -243,11 +246,16 @@ class RequestScheduler:
                 pull for pull in pulls if not (pull.record.is_preview and pull.record.kind in busy_kinds)
             ]
         pulls.sort(key=_rank)
-        if now >= self._boost_at and pulls and pulls[-1].rank > pulls[0].rank:
+        if self._bucket.rate and any(map(_is_about_to_ask, pulls)):
+            # A backup copy would spend the tokens while the next checkpoint opens its file.
+            return [pull for pull in pulls if not is_rank_of_backup(pull.rank)]
+        may_boost = now >= self._boost_at and self._since_boost >= _BOOST_EVERY and self._bucket.may_take(now)
+        if may_boost and pulls and pulls[-1].rank > pulls[0].rank:
             waiting = [pull for pull in pulls if pull.phase is Phase.PULLING and pull.needed]
             last = min(waiting, key=lambda pull: pull.asked_last, default=pulls[0])
             if now >= max(last.asked_last, last.started_at) + self._settings.starving:
                 self._boost_at = now + self._settings.mercy
+                self._since_boost = 0
                 pulls.remove(last)
                 pulls.insert(0, last)
         return pulls
@@ -360,7 +368,8 @@ class RequestScheduler:
     def _may_ask(self, now: float) -> bool:
         if not self._bucket.may_take(now):
             self._short = True
-            self.ask_at = min(self.ask_at, self._bucket.ready_at(now))
+            self.limited_until = self._bucket.ready_at(now)
+            self.ask_at = min(self.ask_at, self.limited_until)
             return False
         return True
 
@@ -597,6 +606,7 @@ class RequestScheduler:
         self._fairness.asked(source, pull, amount)
         pull.take(indices)
         pull.asked_last = now
+        self._since_boost += 1
         self.charge(source, pull.root, amount, now)
         word = PRIORITIES.index(priority)
         deltas = self._rules.may_request_deltas(source.peer, pull.record)
@@ -725,6 +735,12 @@ class RequestScheduler:
                 # Cancel the reassigned chunks, so that the source does not send them if it recovers.
                 out.append(Send(source.peer, CancelChunks(pending.request, tuple(movable)), LINK))
         return out
+
+
+def _is_about_to_ask(pull: Pull) -> bool:
+    """Return whether a model for this node's own use is just beginning."""
+    is_beginning = pull.phase not in (Phase.PULLING, Phase.FINISHING) and not pull.stall_reported
+    return is_beginning and pull.reserves_source and not is_rank_of_backup(pull.rank)
 
 
 def _holds_previews_back(pull: Pull) -> bool:

@@ -158,6 +158,8 @@ class Transfer:
                 or demand.priority_of(record) == "critical"
                 or demand.has_thin_copy(record)
             ),
+            is_backup=demand.is_for_others,
+            pulled=lambda key: pull.record if (pull := slots.by_key.get(key)) else None,
         )
         self.backlog = backlog = DownloadBacklog(
             settings=settings,

@@ -6,6 +6,8 @@ that has arrived, the newest one that waits gets the next turn. Each series has 
 
 - An older checkpoint may be *needed*: a caller waits for it, or it was saved with the only `config.json`.
   Those get every other turn.
+- A turn includes what its save has overwritten, such as `last.pt`, so that the next turn and the next version
+  of that file are of one save. It does not wait for files that we skip, and only hold as backup copies.
 - While turns are short, each has twice the checkpoints of the last, so that round trips do not limit the
   download of thousands of small ones.
 - A node that catches up learns of old checkpoints in any order. It waits a moment for the newest.
@@ -42,6 +44,7 @@ class _Series:
     # Those of `waiting` that may be needed, each with whether a caller waits for it.
     needed: dict[Record, bool] = field(default_factory=dict)
     turn: dict[_Group, None] = field(default_factory=dict)
+    partners: dict[ArtifactKey, None] = field(default_factory=dict)  # the turn's files without a step
     turn_began_at: float = -NEVER
     per_turn: int = 1
     was_newest: bool = False  # The last turn went to the newest checkpoint.
@@ -57,20 +60,26 @@ class CheckpointTurns:
         wall: Callable[[float], float],
         is_active: Callable[[Record], bool],
         is_urgent: Callable[[Record], bool],
+        is_backup: Callable[[Record], bool],
+        pulled: Callable[[ArtifactKey], Record | None],
     ) -> None:
         """`is_active` returns whether a version has a slot and is not stalled, or waits for a slot.
 
-        A version that `is_urgent` needs no turn.
+        A version that `is_urgent` needs no turn. `pulled` returns an artifact's running download.
         """
         self._catalog = catalog
         self._wall = wall
         self._is_active = is_active
         self._is_urgent = is_urgent
+        self._is_backup = is_backup
+        self._pulled = pulled
         self._series: dict[str, _Series] = {}
         self._waiting: _Files = {}
         self._waiting_by_group: dict[_Group, _Files] = {}
         self._under_way: dict[_Group, _Files] = {}
+        self._awaited: dict[_Group, _Files] = {}  # those under way that are no backup copies
         self._series_by_group: dict[_Group, dict[str, None]] = {}  # of those under way
+        self._series_by_partner: dict[ArtifactKey, dict[str, None]] = {}  # see `_Series.partners`
         self._to_check: dict[str, None] = {}  # series that may be free for a turn
         self._catching_up: dict[str, float] = {}  # series with the time of their first turn, in that order
 
@@ -128,6 +137,7 @@ class CheckpointTurns:
         """Note that a version may no longer be active, which may end a turn."""
         for group in _groups(record) if self._under_way else ():
             self._to_check |= self._series_by_group.get(group, {})
+        self._to_check |= self._series_by_partner.get(record.key, {})
 
     def has_turn(self, record: Record) -> bool:
         """Return whether a version is part of a turn."""
@@ -142,9 +152,9 @@ class CheckpointTurns:
         while self._to_check:
             name, _ = self._to_check.popitem()
             series = self._series.get(name)
-            if series is None or name in self._catching_up or any(map(self._is_under_way, series.turn)):
+            if series is None or name in self._catching_up or self._is_busy(series):
                 continue
-            self._end_turn(series, now)
+            self._end_turn(name, now)
             records += self._begin_turn(series, now)
             if not series.turn:
                 del self._series[name]
@@ -154,16 +164,33 @@ class CheckpointTurns:
         """Return the nearest deadline."""
         return -NEVER if self._to_check else next(iter(self._catching_up.values()), NEVER)
 
-    def _is_under_way(self, group: _Group) -> bool:
-        return any(map(self._is_active, reversed(self._under_way.get(group, {}).values())))
+    def _is_busy(self, series: _Series) -> bool:
+        for group in series.turn:
+            files = self._awaited.get(group) or self._under_way.get(group, {})
+            if any(map(self._is_active, reversed(files.values()))):
+                return True
+        return any(map(self._is_overwritten_and_arriving, series.partners))
 
-    def _end_turn(self, series: _Series, now: float) -> None:
+    def _is_overwritten_and_arriving(self, key: ArtifactKey) -> bool:
+        pulled, newest = self._pulled(key), self._catalog.get(key)
+        if pulled is None or newest is None or not newest.is_overwritten or self._is_backup(pulled):
+            return False
+        return self._is_active(pulled)
+
+    def _end_turn(self, name: str, now: float) -> None:
+        series = self._series[name]
         is_short = now < series.turn_began_at + _SHORT_TURN
         series.per_turn = min(2 * series.per_turn, _MAX_PER_TURN) if is_short else 1
         for group in series.turn:
             self._under_way.pop(group, None)
+            self._awaited.pop(group, None)
             self._to_check |= self._series_by_group.pop(group, {})
+        for key in series.partners:
+            del self._series_by_partner[key][name]
+            if not self._series_by_partner[key]:
+                del self._series_by_partner[key]
         series.turn = {}
+        series.partners = {}
 
     def _begin_turn(self, series: _Series, now: float) -> list[Record]:
         series.turn_began_at = now
@@ -217,6 +244,13 @@ class CheckpointTurns:
             self._series[name].turn[group] = None
             self._under_way.setdefault(group, {})[record.key] = record
             self._series_by_group.setdefault(group, {})[name] = None
+            if not self._is_backup(record):
+                self._awaited.setdefault(group, {})[record.key] = record
+        for partner in partners_of(record):
+            if not numbering_of(partner).step:
+                key = record.key._replace(name=partner)
+                self._series[name].partners[key] = None
+                self._series_by_partner.setdefault(key, {})[name] = None
 
 
 def _series_name(record: Record) -> str | None:
@@ -224,8 +258,7 @@ def _series_name(record: Record) -> str | None:
     if record.kind != "models" or record.size <= TINY_BYTES:
         return None
     numbering = numbering_of(record.name)
-    is_overwritten = record.sequence > record.attrs.since + 1
-    if is_overwritten and not numbering.is_labelled:
+    if record.is_overwritten and not numbering.is_labelled:
         return None  # `board_8.pt` and `board_19.pt` are no steps.
     if numbering.step:
         return series_of(numbering.checkpoint)

@@ -73,6 +73,11 @@ def is_rank_of_update(rank: int) -> bool:
     return without_backup_step < _NON_UPDATE_STEP
 
 
+def is_rank_of_backup(rank: int) -> bool:
+    """Return whether `rank_of` gave this rank to a backup copy."""
+    return rank >= _BACKUP_STEP
+
+
 def share_of(priority: str) -> float:
     """Return a priority's relative share of the uplink."""
     return SHARES[priority]

@@ -202,6 +202,22 @@ async def test_without_room_it_waits_for_one_copy_or_fails(start, a, b):
             await commit(a, "w")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("rotates", [True, False], ids=["deleted steps", "kept steps"])
+def test_copies_for_a_slow_inbox_leave_room_for_the_next_commit(tmp_path, rotates):
+    @on(a=TRAINER | {"bandwidth": {"send_bytes_per_second": 5_000}}, b={"deliver": [MODELS | {"once": True}]})
+    async def story(start, a, b):
+        await trio.sleep(2)
+        a.peer._engine.store.room = lambda: (8 - len(copies(a))) * 300_000
+        with patch("ringgossip.node.commits.copies.clone", return_value=False):
+            for step in range(1, 16):
+                if rotates and step > 1:
+                    delete(a, f"step-{step - 1}.bin")
+                await commit(a, f"step-{step}.bin", size=300_000, rest=5, timeout=3)
+
+    story(tmp_path)
+
+
 @on(a=TRAINER | SLOW, b=PLAYER)
 async def test_commit_that_had_no_room_and_was_overwritten_holds_up_no_later_one(start, a, b):
     await trio.sleep(2)

@@ -13,6 +13,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SIZE, SAVE_SECONDS = 1_600_000, 8
 SLOW = {"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": SIZE // (3 * SAVE_SECONDS)}}
 FAST = {"deliver": [MODELS]}
+WITH_AND_WITHOUT_FAST_READER = pytest.mark.parametrize(
+    "others",
+    [{}, pytest.param({"fast": FAST}, marks=pytest.mark.release)],
+    ids=["alone", "beside a fast reader"],
+)
 LAYOUTS = {
     "file": ["model-{}.bin"],
     "number in a word": ["net{}.bin"],
@@ -52,11 +57,7 @@ def whole_steps(machine, layout: list[str]) -> list[int]:
     return sorted(step for step in steps if all(path.format(step) in files for path in layout))
 
 
-@pytest.mark.parametrize(
-    "others",
-    [{}, pytest.param({"fast": FAST}, marks=pytest.mark.release)],
-    ids=["alone", "beside a fast reader"],
-)
+@WITH_AND_WITHOUT_FAST_READER
 @pytest.mark.parametrize(
     "rotates", [pytest.param(False, marks=pytest.mark.release), True], ids=["all kept", "two kept"]
 )
@@ -177,6 +178,59 @@ def test_slow_worker_fetches_the_pointer_of_the_checkpoint_that_it_downloads(tmp
             delete_step(trainer, layout, step - 2)
             await trio.sleep(SAVE_SECONDS)
             lags.append(step - max(whole_steps(worker, layout), default=0))
+        assert max(lags) <= 7, str(lags)
+
+    story(tmp_path)
+
+
+def shown_step(machine, path: str) -> int:
+    file = machine.work / "models" / path
+    return int(file.read_bytes()[1:5]) if file.exists() else 0
+
+
+@WITH_AND_WITHOUT_FAST_READER
+@pytest.mark.parametrize("commits", [False, True], ids=["observed", "committed"])
+@pytest.mark.parametrize(
+    "layout", [["model_{}.bin", "model_latest.bin"], ["actor.bin", "critic.bin"]], ids=["one", "all"]
+)
+def test_overwritten_files_do_not_hold_a_slow_worker_back(tmp_path, layout, commits, others):
+    @on(trainer={"share": [MODELS | {"mirror": True, "commits": commits}]}, worker=SLOW, **others)
+    async def story(start, trainer, worker, *_):
+        lags = []
+        (trainer.work / "models").mkdir(exist_ok=True)
+        for step in range(1, 30):
+            for path, size in zip(layout, (SIZE // 3, 2 * SIZE // 3)):
+                (trainer.work / "models" / path.format(step)).write_bytes(b"w%4d" % step + os.urandom(size))
+            (trainer.work / f"models/model_{step - 2}.bin").unlink(missing_ok=True)
+            if commits:
+                await trainer.peer.commit(trainer.work / "models")
+            await trio.sleep(SAVE_SECONDS)
+            shown = shown_step(worker, layout[1])
+            assert shown_step(worker, layout[0].format(shown)) == shown
+            lags.append(step - shown)
+        assert max(lags) <= 7, str(lags)
+
+    story(tmp_path)
+
+
+@WITH_AND_WITHOUT_FAST_READER
+@pytest.mark.parametrize(("folder", "listing"), [("checkpoint-{}", 2**20), ("step-{}", 0)])
+def test_backup_of_skipped_files_does_not_hold_a_slow_worker_back(tmp_path, folder, listing, others):
+    size = 2**21  # The reader of a whole folder also needs the chunk that has its listing.
+    worker = {
+        "deliver": [MODELS | {"exclude": ["optimizer.bin"]}],
+        "bandwidth": {"receive_bytes_per_second": (size + listing) // (3 * SAVE_SECONDS)},
+    }
+
+    @on(trainer=MIRROR, worker=worker, **others)
+    async def story(start, trainer, worker, *_):
+        lags = []
+        for step in range(1, 26):
+            write(trainer, f"{folder.format(step)}/model.bin", size - 1)
+            write(trainer, f"{folder.format(step)}/optimizer.bin", 2 * size - 1)
+            delete_step(trainer, [folder], step - 2)
+            await trio.sleep(SAVE_SECONDS)
+            lags.append(step - max(whole_steps(worker, [f"{folder}/model.bin"]), default=0))
         assert max(lags) <= 7, str(lags)
 
     story(tmp_path)
