@@ -41,6 +41,7 @@ class Deletion:
     # The burst of changes in which it was deleted, even if that wrote no file; None if the peer was down.
     save: Save | None
     replaced_by: list[Record] = field(default_factory=list)  # successors that begin a new series
+    has_earlier: bool = False  # An earlier checkpoint of its series is still in the folder.
     is_of_several_saves: bool = False  # A checkpoint and its successor were deleted together, as by `rm -r`.
 
     def is_of(self, listed: Record) -> bool:

@@ -103,9 +103,11 @@ class DeletionPolicy:
             file, deletion = files[record.name], self._absences.deleted[record.name]
             groups.setdefault((record.origin, file.added_at, deletion.save, deletion.moment), []).append(file)
         latest = self._latest_by_series(settling, related)
-        for (_author, _added_at, save, _moment), gone in groups.items():
+        for (author, _added_at, save, _moment), gone in groups.items():
             verdict = (since_start if save is None else successors).later_in_series(gone)
             deletion = self._absences.deleted[gone[0].record.name]
+            if author != self._core.name and save is not None:
+                deletion.has_earlier = successors.has_earlier(gone)
             if verdict.state <= ReplacementState.SUCCESSOR_UNSENT or now < deletion.at + GRACE:
                 yield verdict
                 continue
@@ -305,13 +307,15 @@ class DeletionPolicy:
         """Return whether to ignore this deletion of another author's files.
 
         Our trainer deletes a checkpoint that trainer A wrote. If a node other than the author ends a name,
-        the other nodes keep no protected copy, only one in their trash. So spread the deletion only if it was
-        part of a save, and the files are replaced.
+        the other nodes keep no protected copy, only one in their trash. So spread the deletion only if the files
+        are replaced, and it was part of a save or has left an earlier checkpoint, unlike `rm -r`.
         """
         record = verdict.records[0]
         if record.origin == self._core.name:
             return False
-        return verdict.state is not ReplacementState.REPLACED or self.is_outside_a_save(settling, verdict)
+        if verdict.state is not ReplacementState.REPLACED:
+            return True
+        return not self._absences.deleted[record.name].has_earlier and self.is_outside_a_save(settling, verdict)
 
     def is_outside_a_save(self, settling: Settling, verdict: Replacement) -> bool:
         """Return whether these files were deleted without a complete save that we observed.

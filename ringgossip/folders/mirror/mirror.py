@@ -128,7 +128,7 @@ class Mirror:
         There are three exceptions:
 
         - A checkpoint stays while a pointer names it, or an inbox can get it only from us.
-        - Another author's file stays unless a save has deleted it.
+        - Another author's file stays unless a save has deleted it, or an earlier step is left.
         - Our part of a checkpoint of several machines is not released when idle.
         """
         policy = self._policy
@@ -159,9 +159,8 @@ class Mirror:
             elif any(is_owed_to_an_inbox(self._query, record) for record in verdict.records):
                 self._report.hold(verdict, OWED, now)
             elif policy.may_end(settling, verdict, now) and not policy.may_be_a_mistake(settling, verdict):
-                # `may_end` is the table's third column. `may_be_a_mistake` protects another author's files,
-                # unless a save has deleted and replaced them. Our own files end even if they were deleted by
-                # hand or while the peer was down, but that is no rotation: see `_tombstone_attrs`.
+                # `may_end` is the table's third column. Our own files end even if they were deleted by hand
+                # or while the peer was down, but that is no rotation: see `_tombstone_attrs`.
                 is_rotation = not policy.is_outside_a_save(settling, verdict)
                 for record in verdict.records:
                     to_end[record] = _tombstone_attrs(record, verdict, is_rotation=is_rotation)

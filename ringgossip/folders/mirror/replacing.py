@@ -111,6 +111,10 @@ class _Index:
                 return matching
         return []
 
+    def has_before(self, gone: list[File]) -> bool:
+        """Return whether each series of the deleted files has a file that was added before them."""
+        return all(files and files[0].added_at < gone[0].added_at for files in self._of_series(gone))
+
     def _of_series(self, gone: list[File]) -> list[list[File]]:
         names = dict.fromkeys(self._series[file.record] for file in gone)
         return [self._by_series.get(name, []) for name in names]
@@ -198,6 +202,10 @@ class Successors:
         largest = max(gone, key=lambda file: file.record.size).record
         is_step = numbering_of(largest.name).is_labelled or self._lengths[self._series[largest]] >= _EVIDENCE
         return _largest_first(self._present.earlier(gone)) if is_step and not self._is_data else []
+
+    def has_earlier(self, gone: list[File]) -> bool:
+        """Return whether the folder still has a checkpoint of this series from before the deleted one."""
+        return self._present.has_before(gone)
 
     def in_new_save(self, gone: list[File], save: NewSave) -> list[Record]:
         """Return the files of a save that takes the place of deleted ones under other names; else none."""

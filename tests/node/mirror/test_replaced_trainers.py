@@ -16,7 +16,7 @@ from tests.helpers.mirrors.training import MIRROR, PLAYER, last, train
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
-from tests.helpers.virtual.scenarios import Start, everything, on, save
+from tests.helpers.virtual.scenarios import Start, everything, on, save, tree
 
 pytestmark = pytest.mark.slow
 
@@ -426,3 +426,17 @@ def test_trained_model_outlasts_a_restored_trainer_that_saves_alone(tmp_path, un
         await assert_rollback_gives(2000 * "T", trained.sequence, a, b)
 
     story(tmp_path)
+
+
+@on(a=MIRROR, b=PLAYER, c=MIRROR | PLAYER)
+async def test_diverged_steps_of_a_lost_trainer_leave_with_the_next_save(start: Start, a, b, c) -> None:
+    for step in range(1, 5):
+        await save(a, f"models/step-{step}.bin")
+    await a.stop()
+    await trio.sleep(60)
+    for step in (3, 4):
+        (c.work / f"models/step-{step}.bin").unlink()
+    await trio.sleep(8)
+    await save(c, "models/step-3.bin")
+    await trio.sleep(90)
+    assert tree(b) == tree(c)
