@@ -10,19 +10,20 @@ from typing import Final
 
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.record import FROM_RULE, Record, VersionAttributes
+from ringgossip.content.saves import Partners, partners_of
 from ringgossip.content.shards import index_of, save_of, shard_names, shards_of
 
 _NO_ROOT: Final = bytes(32)
 
 
-def is_shard_without_partners(record: Record) -> bool:
-    """Return whether only the index says which shards fit this shard or index, as with 0.6.0."""
-    return not record.attrs.partners and not record.withdrawn and index_of(record.name) is not None
+def stated_partners(record: Record, versions: Callable[[str], list[Record]]) -> Partners:
+    """Return a version's partners. `versions` are those of its author.
 
-
-def partners_by_index(record: Record, versions: Callable[[str], list[Record]]) -> dict[str, bytes]:
-    """Turn what 0.6.0 states of a shard or an index into partners. `versions` are those of its author."""
-    name = index_of(record.name) or record.name
+    With 0.6.0, only the label of an index said which shards fit together.
+    """
+    name = index_of(record.name)
+    if record.attrs.partners or record.withdrawn or name is None:
+        return partners_of(record)
     indexes = [index for index in versions(name) if save_of(index) is not None and not index.attrs.partners]
     if not indexes or indexes[0] != versions(name)[0]:
         return {}

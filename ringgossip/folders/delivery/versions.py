@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import cached_property
 from itertools import filterfalse
 
-from ringgossip.content.old_records import is_shard_without_partners, partners_by_index
+from ringgossip.content.old_records import stated_partners
 from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Partners, WholeSaves, is_committed, partners_of
@@ -90,9 +90,7 @@ class FolderVersions:
             # `step-5/rank0.pt` may have been sent together with `step-6/rank0.pt`, and so name it. Ignore
             # partners outside `step-5/`, because the other machines may never complete `step-6/`.
             return {name: root for name, root in partners_of(record).items() if name.startswith(step.folder)}
-        if is_shard_without_partners(record) and not is_rollback(record):
-            return partners_by_index(record, self._by_this_author)
-        return partners_of(record)
+        return partners_of(record) if is_rollback(record) else stated_partners(record, self._by_this_author)
 
     def all_partners(self, slot: Slot) -> set[str]:
         """Return the files that any known version of a slot waits for."""

@@ -307,15 +307,17 @@ class DeletionPolicy:
         """Return whether to ignore this deletion of another author's files.
 
         Our trainer deletes a checkpoint that trainer A wrote. If a node other than the author ends a name,
-        the other nodes keep no protected copy, only one in their trash. So spread the deletion only if the files
-        are replaced, and it was part of a save or has left an earlier checkpoint, unlike `rm -r`.
+        the other nodes keep no protected copy, only one in their trash. So spread the deletion only if
+        the files are replaced, and it was part of a save or has left an earlier checkpoint, unlike `rm -r`.
         """
         record = verdict.records[0]
         if record.origin == self._core.name:
             return False
         if verdict.state is not ReplacementState.REPLACED:
             return True
-        return not self._absences.deleted[record.name].has_earlier and self.is_outside_a_save(settling, verdict)
+        return not self._absences.deleted[record.name].has_earlier and self.is_outside_a_save(
+            settling, verdict
+        )
 
     def is_outside_a_save(self, settling: Settling, verdict: Replacement) -> bool:
         """Return whether these files were deleted without a complete save that we observed.

@@ -13,7 +13,6 @@ from ringgossip.content.order import is_mirrored
 from ringgossip.content.pointers import is_saved_pointer
 from ringgossip.content.record import Record
 from ringgossip.content.saves import members_of
-from ringgossip.content.shards import index_of, shards_of
 from ringgossip.protocol.bucket.held_saves import HeldSaves
 from ringgossip.protocol.bucket.slots import LARGE
 from ringgossip.protocol.context import Context
@@ -72,10 +71,6 @@ class NextSave:
         def visible(name: str) -> list[Record]:
             return list(filter(None, [self._versions.visible_whole(record.key._replace(name=name))]))
 
-        if (index_name := index_of(record.name)) is not None:  # Shards name no partners, except in a mirror.
-            index = visible(index_name)
-            shards = shards_of(index[0], visible) if index else []
-            return [*shards, *index] if shards else []
         save = members_of(record, visible)
         return [] if save.missing or len(save.files) == 1 else list(save.files.values())
 

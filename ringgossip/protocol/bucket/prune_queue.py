@@ -8,14 +8,16 @@ last save on that the bucket is known to have whole.
 """
 
 from collections.abc import Callable, Container
+from functools import partial
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.old_records import stated_partners
 from ringgossip.content.record import Record
 from ringgossip.content.saves import WholeSaves
-from ringgossip.content.shards import index_of, save_of, shards_of
+from ringgossip.content.shards import index_of
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.jobs import Failed, Head, Prune, Unproven
@@ -177,13 +179,8 @@ class PruneQueue:
             known = filter(None, (self._newest_stored(newest), *self._saves.get(newest.key.hash, ())))
             return [record for record in dict.fromkeys(known) if record.sequence > newest.attrs.since]
 
-        index = listed(name) if (name := index_of(stored.name)) else None
-        if index is None or save_of(index) is None:
-            return WholeSaves(lambda name: versions(name) if listed(name) else None).choose(stored.name)
-        for version in versions(index.name):
-            if shards := shards_of(version, versions):
-                return next((file for file in (version, *shards) if file.key == stored.key), None)
-        return None
+        partners = partial(stated_partners, versions=versions)
+        return WholeSaves(lambda name: versions(name) if listed(name) else None, partners).choose(stored.name)
 
     def _is_responsible(self, newest: Record) -> bool:
         holders = self._contents.key_holders

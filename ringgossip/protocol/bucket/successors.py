@@ -23,7 +23,6 @@ from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.saves import members_of, partners_of
-from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.protocol.bucket.contents import Contents
 
@@ -65,8 +64,6 @@ class Successors:
             record = catalog.get(record.key._replace(name=subject_of(record.name))) or record
         if record.withdrawn and record.attrs.partners:
             return self._awaits_stated_successors(record)
-        if self._awaits_new_shards(record):
-            return True
         is_renamed = catalog.is_renamed(record) or (record.attrs.renamed and catalog.is_rotated_out(record))
         if not (is_renamed or catalog.is_rotated_out(record)):
             return False
@@ -151,18 +148,6 @@ class Successors:
         if step is not None and ended.name.startswith(step.folder):
             return other.origin == ended.origin  # Then the steps are files, side by side.
         return self._has_save([other])
-
-    def _awaits_new_shards(self, ended: Record) -> bool:
-        """Return whether a model has expired for one in another number of files, which the bucket lacks."""
-        name = index_of(ended.name) or f"{ended.name}.index.json"
-        if not (ended.attrs.expired and name.endswith(INDEXES)):
-            return False
-        catalog = self._catalog
-        index = catalog.get(ended.key._replace(name=name))
-        save = None if index is None else save_of(index)
-        names = [name.removesuffix(".index.json"), name, *shard_names(name, save.shards if save else 0)]
-        files = filter(None, (catalog.get(ended.key._replace(name=file)) for file in names))
-        return any(not (catalog.unlisted(file) or self._contents.has(file)) for file in files)
 
     def _as_successor(self, other: Record, ended: Record, *, is_renamed: bool) -> Presence:
         """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""

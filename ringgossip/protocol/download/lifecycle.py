@@ -17,10 +17,10 @@
   peer that holds that very version.
 """
 
-from ringgossip.content.chunks import TINY_BYTES
 from collections.abc import Callable
 from operator import attrgetter
 
+from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
