@@ -64,6 +64,7 @@ JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON 
 # Databases mark their epoch with the same key.
 EPOCH: Final = JSONL_EPOCH
 FILE_EPOCH: Final = "file_epoch"  # The same for the kind `files`, whose predecessors are not kept.
+GROWING: Final = "growing"  # marks a snapshot of an unfinished file under a name of the user's own
 FROM_RULE: Final = 1
 FROM_PUBLISHER: Final = 2
 

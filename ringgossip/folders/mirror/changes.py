@@ -94,6 +94,8 @@ class FileChanges:
         """Return whether a file is no part of any save, like a log. `Settling` then decides about it."""
         seen = self._settling.seen
         is_database = name in self._findings.databases or seen[name].evidence is Evidence.SNAPSHOT
+        if seen[name].awaits_writer:
+            return True  # It may stay open for hours.
         return self._is_delivered_or_pruned(name) or self.histories[name].is_log or is_database
 
     def _is_delivered_or_pruned(self, name: str) -> bool:

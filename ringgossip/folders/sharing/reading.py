@@ -12,6 +12,14 @@ from ringgossip.errors import ArtifactRefused, SnapshotPostponed
 from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
 
 
+class Sending(Enum):
+    """Which states of its files a source sends: see `finished_files.py`."""
+
+    ANY_STATE = auto()  # The kind decides. This is for the built-in kinds, for commands and for commits.
+    FINISHED_AND_LOGS = auto()
+    FINISHED = auto()  # Text and databases wait too.
+
+
 class Reading(NamedTuple):
     """How to read a file that may be growing."""
 
@@ -29,7 +37,7 @@ class Reading(NamedTuple):
     as_far_as_written: bool = False
     link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.
     in_batch: bool = False  # The caller syncs the snapshots of several growing files to disk together.
-    whole_only: bool = False  # Refuse a growing file whose format shows that it is truncated.
+    sending: Sending = Sending.ANY_STATE
     excluded: InnerExclusions = NOTHING_EXCLUDED  # of a folder
 
 
@@ -49,6 +57,10 @@ class Unfinished(ArtifactRefused):
     """A file that is not just being appended to may be in the middle of a save."""
 
     seconds = 0.0  # how long it took to find that out
+
+
+class StillOpen(Unfinished):
+    """A file waits until its writer has closed it."""
 
 
 class TruncatedSave(ArtifactRefused):

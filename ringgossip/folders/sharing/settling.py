@@ -9,7 +9,7 @@ it, which catches a writer that was merely slow. Some files need not settle:
 - A database, or any file of games, is never finished. It is published whenever it or its WAL has changed, as
   often as its `SnapshotPacer` allows.
 - With `kind: files`, an unfinished file is offered to the store, which takes it if it is a database or has
-  only grown, like `train.log`.
+  only grown, like `train.log`. For a name of the user's own, see `finished_files.py`.
 
 The store may check a growing or open file only by sampled chunks or file times, and so miss a change. The
 file is then *in doubt*: it is hashed again when it stops changing, and when its writer closes it.
@@ -75,6 +75,8 @@ class Seen:
     not_before: float = 0.0  # the earliest time for the next attempt
     had_name_conflict: bool = False  # with a published name, as `step-5/` has with `step-5/a.pt`
     is_truncated: bool = False  # it was refused as the remains of an interrupted save
+    awaits_writer: bool = False  # its last attempt found it open for writing, and not to be sent like that
+    is_growing: bool = False  # its last attempt published a snapshot: see `finished_files.py`
     failed_check: bool = False  # it failed any check of its content
 
     noted: bool = False  # its publication warnings were logged
@@ -147,8 +149,8 @@ class Seen:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether it may differ from its version, even with the same signature."""
-        return self.evidence in (Evidence.SAMPLES, Evidence.TIMES)
+        """Whether to read it again even with the same signature: it may differ, or may be finished by now."""
+        return self.is_growing or self.evidence in (Evidence.SAMPLES, Evidence.TIMES)
 
 
 class PublishedFile(NamedTuple):
@@ -608,6 +610,8 @@ class Settling:
 
     def _drain_needs_full_hash(self, seen: Seen) -> bool:
         """Return whether to hash a file in full because a drain is the last chance to find a change."""
+        if seen.is_growing and seen.evidence is Evidence.SNAPSHOT:
+            return False  # The snapshot of a database is exact.
         is_worth_it = seen.evidence is Evidence.TIMES or seen.signature.size <= _DRAIN_REHASH_BYTES
         return self._is_wanted_by_drain(seen) and is_worth_it
 
@@ -616,8 +620,13 @@ class Settling:
 
         That is the settle time if it is closed. If it may be open, it is hashed once, after `_REST_SECONDS`.
         """
-        if seen.evidence is Evidence.SAMPLES and now < seen.rehashed_at + seen.signature.size / _REHASH_RATE:
+        if (
+            seen.evidence is not Evidence.TIMES
+            and now < seen.rehashed_at + seen.signature.size / _REHASH_RATE
+        ):
             return False
         if name in self.scanner.closed:
-            return now >= seen.since + self.share.settle_seconds
+            # Many programs connect to a database anew for each commit.
+            rest = _REST_SECONDS if self.is_database(name) else self.share.settle_seconds
+            return now >= seen.since + rest
         return now >= seen.since + _REST_SECONDS > seen.rehashed_at

@@ -18,6 +18,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.named_paths import link_metadata
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
+from ringgossip.content.record import GROWING
 from ringgossip.errors import (
     ArtifactRefused,
     OperationFailed,
@@ -28,12 +29,19 @@ from ringgossip.errors import (
     UsageError,
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
+from ringgossip.folders.sharing.finished_files import sending_of
 from ringgossip.folders.sharing.pacing import SnapshotPacer
-from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading, TruncatedSave, Unfinished
+from ringgossip.folders.sharing.reading import (
+    Evidence,
+    PassNotDue,
+    Reading,
+    StillOpen,
+    TruncatedSave,
+    Unfinished,
+)
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import assign_target
-from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -185,9 +193,7 @@ class Attempts:
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
-            reading=seen.reading._replace(
-                link_to=link_to, in_batch=in_batch, whole_only=is_named_kind(share.kind)
-            ),
+            reading=seen.reading._replace(link_to=link_to, in_batch=in_batch, sending=sending_of(share)),
             expected=self._expectation(name, signature),
             earlier=earlier,
             after=after,
@@ -296,6 +302,8 @@ class Attempts:
         if signature.size == 0:
             self.settling.note_empty(name, started)
         seen.is_truncated = isinstance(outcome, TruncatedSave)
+        seen.awaits_writer = isinstance(outcome, StillOpen)
+        seen.is_growing = False
         seen.failed_check = isinstance(outcome, ArtifactRefused) and not isinstance(
             outcome, Unfinished | IsSecret
         )
@@ -322,6 +330,7 @@ class Attempts:
             seen.changed_at = started  # of whatever was written meanwhile
             seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
             seen.evidence, seen.rewritten_at = prepared.evidence, math.inf
+            seen.is_growing = GROWING in prepared.metadata
             seen.rehashed_at = started if seen.reading.thorough else seen.rehashed_at
             appends = kind.appends and not self.share.after and not self.settling.is_database(name)
             pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0

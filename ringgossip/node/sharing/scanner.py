@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import cache
 from heapq import nlargest
 from itertools import islice
+from pathlib import Path
 from posixpath import basename, dirname
 from typing import Final
 
@@ -31,7 +32,7 @@ from ringgossip.node.sharing.touches import was_touched
 from ringgossip.node.sharing.whole_folders import FoundFolders
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.sqlite_files import JOURNALS, is_database_file, is_journal
+from ringgossip.storage.files.sqlite_files import JOURNALS, is_database_file, is_journal, is_open_database
 from ringgossip.storage.snapshots.file_events import file_events
 
 _MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
@@ -156,7 +157,7 @@ class Scanner(ScanFindings):
             self._note_renamed_folders(found, known)
         states = {name: seen for name in found if (seen := known.get(name)) is not None}
         at_rest = (name for name, seen in states.items() if seen.is_in_doubt and seen.done == found[name])
-        self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
+        self.closed = {name for name in at_rest if _is_closed(self.top / name)}
         if self._share.finishes_early and not self._share.sends_saves:
             self._note_candidates(found, known)
         if self._sidecars is not None:
@@ -298,3 +299,7 @@ class Scanner(ScanFindings):
 
 def _has_grown(signature: Signature, before: Seen | None) -> bool:
     return before is not None and signature.has_grown_from(before.signature)
+
+
+def _is_closed(path: Path) -> bool:
+    return not is_open_database(path) and has_writer(path) is False

@@ -48,6 +48,17 @@ def is_database_file(path: Path) -> bool:
     return False
 
 
+def is_open_database(path: Path) -> bool:
+    """Return whether a database's journals show a connection, or that the file alone is not whole."""
+    if os.path.lexists(f"{path}-wal") and os.path.lexists(f"{path}-shm"):
+        return True
+    for suffix in ("-wal", "-journal"):
+        with contextlib.suppress(OSError):
+            if os.lstat(f"{path}{suffix}").st_size:
+                return True
+    return False
+
+
 def is_journal(path: str) -> bool:
     """Return whether a file is SQLite's `-wal`, `-shm` or `-journal`, unlike `wall-street-journal`. Blocks.
 

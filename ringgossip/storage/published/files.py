@@ -79,7 +79,7 @@ class FileReader:
             if is_being_written and reading.finished not in (None, (before.size, before.mtime)):
                 raise Unfinished(f"{path} is being saved again")
             evidence = Evidence.TIMES if is_being_written else Evidence.HASHES
-            stored, inspection = self._hash(rules, path, fd, handle, before, progress)
+            stored, inspection = self.hash(rules, path, fd, handle, before, progress)
             if is_settled and is_being_written is False:
                 mark_fresh(stored)
             row = self._rows.remember(rules, path, to_store(before, evidence), stored, inspection)
@@ -130,7 +130,7 @@ class FileReader:
         self._holdings.manifests.store(manifest)
         return self._keep_clone((temporary, os.dup(fd)), manifest)
 
-    def _hash(
+    def hash(
         self,
         rules: Kind,
         path: Path,
@@ -139,6 +139,7 @@ class FileReader:
         before: Signature,
         progress: ProgressCallback | None,
     ) -> tuple[StoredFile, Inspection]:
+        """Check and hash an open file, and take over its handle. Raises `ArtifactRefused` if it changes."""
         cloned = self._clone(fd, before.size)
         try:
             readable = fd if cloned is None else cloned[1]

@@ -1,7 +1,7 @@
 """Prepare a user's file for publication, without modifying it, and persist its record once that is signed.
 
-Each form of source has a reader, which validates and hashes it: `files.py`, `folders.py`, `databases.py` and
-`growing.py`. `unsigned.py` retains the content until its record is persisted.
+Each form of source has a reader, which validates and hashes it: `files.py`, `folders.py`, `databases.py`,
+`growing.py` and `named_files.py`. `unsigned.py` retains the content until its record is persisted.
 """
 
 import contextlib
@@ -14,13 +14,14 @@ from ringgossip.content.descent import descent
 from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
 from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
 from ringgossip.content.record import (
+    GROWING,
     Record,
     Scalar,
     is_jsonl_metadata,
     is_jsonl_name,
     without_epoch,
 )
-from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading
+from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading, Sending
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage.files.disk import (
     Signature,
@@ -36,6 +37,7 @@ from ringgossip.storage.published.databases import DatabaseReader
 from ringgossip.storage.published.files import FileReader
 from ringgossip.storage.published.folders import FolderReader
 from ringgossip.storage.published.growing import GrowingReader
+from ringgossip.storage.published.named_files import NamedFileReader
 from ringgossip.storage.published.opening import require_plain_path
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.published.private_copies import PrivateCopies
@@ -56,6 +58,7 @@ class Publishing:
         self._folders = FolderReader(holdings=holdings, rows=rows, unsigned=unsigned)
         self._databases = DatabaseReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
         self._growing = GrowingReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
+        self._named = NamedFileReader(holdings=holdings, files=self._files, rows=rows, unsigned=unsigned)
         self.temporary_path = self._files.temporary_path
         self.private_copies = PrivateCopies(
             holdings=holdings, space=live.space, temporary_path=self.temporary_path
@@ -85,11 +88,16 @@ class Publishing:
         path = path.absolute()
         require_plain_path(path)
         readable = Path(reading.moved_to or path)
+        is_named = reading.sending is not Sending.ANY_STATE
+        is_growing = is_named and not reading.link_to
         try:
             if is_folder_name(name):
                 taken = self._folders.read(rules, readable, progress, inside, reading.excluded)
             elif reading.link_to:
                 taken = self._files.read_link(rules, path, reading.link_to)
+            elif is_named and (finished := self._named.read(rules, path, name, progress, inside, reading)):
+                taken = finished
+                is_growing = False
             elif self._needs_snapshot(rules, readable, name):
                 taken = self._databases.read(rules, path, name, progress, inside, recycle, reading)
             elif rules.live:
@@ -108,6 +116,8 @@ class Publishing:
         stored = taken.stored
         # A caller may pass on the metadata of JSON Lines, whose epoch would make a database look like them.
         stated = without_epoch(metadata) if is_jsonl_metadata(kind, metadata) else metadata
+        if is_growing:
+            stated = {**stated, GROWING: True}
         files = tuple(_times_and_sizes(path, reading, stored, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
             kind=kind,

@@ -124,7 +124,7 @@ async def test_files_that_were_there_at_the_start_keep_their_order(start, a, b):
 @on(a={"share": [DATA]}, holder={"deliver": [DATA]}, b={"deliver": [DATA]})
 async def test_lost_part_holds_up_later_files_only_for_a_while_and_a_log_not_at_all(start, a, holder, b):
     await begin(a)
-    finish(a, "log", 10)
+    write(a, "log", content=b"first line\n", kind="dataset")
     await trio.sleep(20)
     await b.stop()
     finish(a, "part", 1000)
