@@ -77,7 +77,7 @@ def last_flag(data: Path | str, flag: str) -> str:
 
 
 class FolderFlag(NamedTuple):
-    """One `--share`, `--mirror` or `--deliver` of a command, with the other flags that apply to it."""
+    """One flag such as `--share` or `--deliver` of a command, with the other flags that apply to it."""
 
     option: str
     kind: str
@@ -90,7 +90,11 @@ class FolderFlag(NamedTuple):
     @property
     def key(self) -> str:
         """The key of node.yaml to which it adds an entry."""
-        return "deliver" if self.option == "--deliver" else "share"
+        return "deliver" if self.option in ("--deliver", "--inbox") else "share"
+
+    @property
+    def once(self) -> bool:
+        return self.option == "--inbox"
 
     @property
     def words(self) -> tuple[str, str]:
@@ -106,9 +110,11 @@ def last_folder_flags(data: Path | str) -> list[FolderFlag]:
     flags = []
     for option, value in pairwise(words):
         kind, _, folder = value.partition("=")
-        if option in ("--share", "--mirror"):
+        if option in ("--share", "--mirror", "--outbox"):
             commits = option == "--mirror" and "--commits" in words
             flags.append(FolderFlag(option, kind, Path(folder), exclude, commits=commits))
+        elif option == "--inbox":
+            flags.append(FolderFlag(option, kind, Path(folder), skip))
         elif option == "--deliver":
             flags.append(
                 FolderFlag(option, kind, Path(folder), skip, "--replace" in words, "--by-node" in words)

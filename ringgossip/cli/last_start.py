@@ -38,10 +38,16 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
         if value:
             words += [f"--{name}", str(value.absolute() if isinstance(value, Path) else value)]
     for share in flags.get("share", ()):
-        words += ["--mirror" if share.mirror else "--share", f"{share.kind}={share.folder}"]
+        words += [_option_of(share), f"{share.kind}={share.folder}"]
     for rule in flags.get("deliver", ()):
-        words += ["--deliver", f"{rule.kind}={rule.folder}"]
+        words += ["--inbox" if rule.once else "--deliver", f"{rule.kind}={rule.folder}"]
     return words + _key_words(flags.get("share", ()), flags.get("deliver", ()))
+
+
+def _option_of(share: Any) -> str:
+    if share.outbox:
+        return "--outbox"
+    return "--mirror" if share.mirror else "--share"
 
 
 def _key_words(shares: Sequence[Any], rules: Sequence[Any]) -> list[str]:
@@ -50,8 +56,9 @@ def _key_words(shares: Sequence[Any], rules: Sequence[Any]) -> list[str]:
     for flag, entries in (("--exclude", shares), ("--skip", rules)):
         for glob in dict.fromkeys(glob for entry in entries for glob in entry.exclude):
             words += [flag, glob]
+    entries = [*shares, *(rule for rule in rules if not rule.once)]  # `--inbox` is always by node.
     for key, flag in (("replace", "--replace"), ("by_node", "--by-node"), ("commits", "--commits")):
-        if any(getattr(entry, key, False) for entry in (*shares, *rules)):
+        if any(getattr(entry, key, False) for entry in entries):
             words.append(flag)
     return words
 
@@ -100,7 +107,7 @@ def dropped_config(words: list[str], data: Path) -> str:
 
 def with_earlier_folders(words: list[str], config: "PeerConfig") -> list[str]:
     """Add to a command without folder flags what gave the previous start its folders, for later advice."""
-    if config.share or config.declares_shares or "--deliver" in words:
+    if config.share or config.declares_shares or "--deliver" in words or "--inbox" in words:
         return words
     if config.deliver:
         return words + _words_of([flag for flag in last_folder_flags(config.data) if flag.key == "share"])
@@ -126,6 +133,7 @@ def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "
                 mirror=flag.option == "--mirror",
                 exclude=flag.exclude,
                 commits=flag.commits,
+                outbox=flag.option == "--outbox",
             )
             for flag in flags
             if flag.key == "share"
@@ -135,7 +143,8 @@ def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "
                 kind=flag.kind,
                 folder=flag.folder,
                 replace=flag.replace,
-                by_node=flag.by_node or None,
+                by_node=flag.by_node or flag.once or None,
+                once=flag.once,
                 exclude=flag.exclude,
             )
             for flag in flags

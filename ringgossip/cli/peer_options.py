@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from ringgossip.config import PeerConfig, ShareFolder
 
 
+_FOLDER_KEYS = ("outbox", "inbox", "exclude", "skip", "replace", "by_node", "commits")
+
+
 def peer_options(command: Callable[..., int]) -> Callable[..., int]:
     """Add the options of every peer. The command receives those that set keys of node.yaml as `flags`."""
 
@@ -25,7 +28,7 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
         from ringgossip.cli.other_user import become_sudo_user, data_of_sudo_user
 
         addresses = {key: options.pop(key) for key in last_start.ADDRESS_FLAGS}
-        keys = {key: options.pop(key) for key in ("exclude", "skip", "replace", "by_node", "commits")}
+        keys = {key: options.pop(key) for key in _FOLDER_KEYS}
         entries = folder_flags(share, deliver, mirror, **keys)
         named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
         if (data := data_of_sudo_user(options["data"], options["config_path"], named)) is not None:
@@ -73,6 +76,12 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
             help="Do not download or deliver these files and folders of --deliver; repeatable.",
         ),
         click.option(
+            "--inbox", **folders, help="Put each file of the outboxes once into DIR/NODE/, to be taken away."
+        ),
+        click.option(
+            "--outbox", **folders, help="Send each file in DIR to the inboxes, and delete it once taken."
+        ),
+        click.option(
             "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
         ),
         click.option(
@@ -103,8 +112,10 @@ def folder_flags(
     by_node: bool = False,
     commits: bool = False,
     skip: Iterable[str] = (),
+    outbox: Iterable[str] = (),
+    inbox: Iterable[str] = (),
 ) -> dict[str, Any]:
-    """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key.
+    """Return the entries that flags such as `--share` add to node.yaml, by key.
 
     `exclude` applies to each shared folder, `commits` to each mirror, and the others to each delivered one.
     """
@@ -120,7 +131,7 @@ def folder_flags(
         try:
             return rule(kind=kind, folder=path)
         except UsageError as error:
-            why = str(error).removeprefix("kind: ").removeprefix("mirror: ")
+            why = str(error).removeprefix("kind: ").removeprefix("mirror: ").removeprefix("outbox: ")
             raise UsageError(f"{flag} {text!r}: {why}") from None
 
     globs = _globs_of("--exclude", exclude)
@@ -130,8 +141,13 @@ def folder_flags(
     shares = (
         *(entry("--share", shared, text) for text in share),
         *(entry("--mirror", partial(shared, mirror=True, commits=commits), text) for text in mirror),
+        *(entry("--outbox", partial(shared, outbox=True), text) for text in outbox),
     )
-    rules = tuple(entry("--deliver", delivered, text) for text in deliver)
+    taken_away = partial(DeliverRule, once=True, by_node=True, exclude=skipped)
+    rules = (
+        *(entry("--deliver", delivered, text) for text in deliver),
+        *(entry("--inbox", taken_away, text) for text in inbox),
+    )
     if globs and not shares:
         raise UsageError(
             "--exclude applies to the folders of --share and --mirror, and there is none: add one"

@@ -119,7 +119,12 @@ def start_command(
     invitation.default_may = _default_may(draft)
     invitation.check_rights()
     given = click.get_current_context().params
-    invitation.mirrored = {"--deliver": given["share"] + given["mirror"], "--share": given["deliver"]}
+    invitation.mirrored = {
+        "--deliver": given["share"] + given["mirror"],
+        "--share": given["deliver"],
+        "--outbox": given["inbox"],
+        "--inbox": given["outbox"],
+    }
     joining = Joining("", path, str(draft.data), node=ours.name, credentials=str(draft.data / CREDENTIALS))
 
     def on_open(peer: "Peer") -> None:
@@ -137,7 +142,7 @@ def _default_may(config: PeerConfig) -> tuple[str, ...]:
     With `--deliver rollouts=./in`, this machine waits for the others' rollouts. But if it shares a kind, it
     may be the only intended author, as with `models`. Games and npz that it also delivers are everyone's.
     """
-    shared = {share.kind for share in config.share}
+    shared = {share.kind for share in config.share if not share.outbox}
     delivered = {rule.kind for rule in config.deliver}
     built_in = [kind for kind in DEFAULT_RIGHTS or () if kind in delivered or kind not in shared]
     return (*built_in, *(kind for kind in config.named_kinds if kind not in shared))
@@ -261,7 +266,7 @@ class _Invitation:
         for flag, values in self.mirrored.items():
             for value in values:
                 kind = kind_or_name(value.partition("=")[0])
-                right = "reads" if flag == "--deliver" else "may"
+                right = "reads" if flag in ("--deliver", "--inbox") else "may"
                 if allows_kind(rights[right], kind):
                     words += [flag, value]
                 elif flag == "--deliver" or value not in self.mirrored["--deliver"]:

@@ -1,4 +1,4 @@
-"""Add the folders of `--share`, `--mirror` and `--deliver` to the configured `share:` and `deliver:`."""
+"""Add the folders of flags such as `--share` and `--deliver` to the configured `share:` and `deliver:`."""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -42,7 +42,8 @@ def _amended(entry: Any, flag: ShareFolder | DeliverRule) -> Any:
         return entry
     entry = replace(entry, exclude=tuple(dict.fromkeys(entry.exclude + flag.exclude)))
     if isinstance(flag, DeliverRule):
+        entry = replace(entry, once=entry.once or flag.once)
         return replace(entry, replace=entry.replace or flag.replace, by_node=flag.by_node or entry.by_node)
     if flag.mirror and not entry.mirror:
         entry = replace(entry, mirror=True, folders=entry.folders or None)
-    return replace(entry, commits=entry.commits or flag.commits)
+    return replace(entry, commits=entry.commits or flag.commits, outbox=entry.outbox or flag.outbox)

@@ -156,6 +156,7 @@ class ShareFolder:
     complete: str = key(TEXT, "the file without which a folder is unfinished", default="")
     commits: bool = key(SWITCH, "in a mirror: only `ringgossip commit` sends or ends anything", default=False)
     dedupe: bool = key(SWITCH, "do not publish a file that is a copy of another node's", default=False)
+    outbox: bool = key(SWITCH, "send each file to the inboxes, and delete it once it is taken", default=False)
 
     @property
     def dedupes_games(self) -> bool:
@@ -209,6 +210,11 @@ class ShareFolder:
     def __post_init__(self) -> None:
         if self.folders is None and not self.mirror:
             object.__setattr__(self, "folders", False)
+        if self.outbox and not is_named_kind(self.kind):
+            raise UsageError(f"outbox: it needs a name of your own, such as rollouts, and not {self.kind}")
+        for other in ("mirror", "folders", "as_", "after", "fetch") if self.outbox else ():
+            if getattr(self, other):
+                raise UsageError(f"outbox: each of its files is sent once: remove `{other.rstrip('_')}`")
         if self.folders and KINDS[self.kind].live:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
         if self.as_ and self.folders and self.folders is not True:
@@ -796,12 +802,25 @@ class PeerConfig(Policy):
                 raise UsageError(
                     f"share: `after: {share.after}` needs an entry for the targets in {share.folder}"
                 )
+        for outbox in (share for share in self.share if share.outbox):
+            self._check_outbox(outbox)
         for rule in self.deliver:  # Other nodes choose the names below a delivery folder.
             data = self.data.absolute()
             if rule.folder.is_relative_to(data) or data.is_relative_to(rule.folder):
                 raise UsageError(f"deliver: {rule.folder} overlaps with `data:`; choose another folder")
             if self.credentials.absolute().is_relative_to(rule.folder):
                 raise UsageError(f"deliver: {rule.folder} contains the credentials; choose another folder")
+
+    def _check_outbox(self, outbox: ShareFolder) -> None:
+        """The peer deletes the files of an outbox, so no other entry may rely on them."""
+        others = [share for share in self.share if share is not outbox]
+        if any(share.outbox and share.kind == outbox.kind for share in others):
+            raise UsageError(f"share: {outbox.kind} has two outboxes: make them subfolders of one")
+        top = outbox.folder.absolute()
+        folders = [share.folder.absolute() for share in others] + [rule.folder for rule in self.deliver]
+        for folder in folders:
+            if folder.is_relative_to(top) or top.is_relative_to(folder):
+                raise UsageError(f"share: the outbox {top} overlaps with {folder}: give it its own folder")
 
     @property
     def named_kinds(self) -> tuple[str, ...]:

@@ -46,6 +46,7 @@ from ringgossip.content.archive import (
     ArchiveSummary,
     entry_for,
 )
+from ringgossip.content.batches import is_batch, is_page
 from ringgossip.content.certificates import Certificates
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.order import precedence
@@ -263,7 +264,7 @@ class Catalog:
         """Return why an artifact's newest record is not listed."""
         # Fast path: this runs for every record, and most clusters have no orders or restricted rights.
         if self._certificates.may_unlist and (signer := self._certificates.get(record.signer)):
-            if signer.may is not None and not allows(signer.may, record.kind, record.name):
+            if signer.may is not None and not self.is_permitted(record):
                 return Unlisted.NOT_PERMITTED
             order = self._certificates.order_against(signer)
             if order and self._own_unlisted_reason(record) is not Unlisted.EXPIRED:
@@ -274,7 +275,7 @@ class Catalog:
 
     def is_permitted(self, record: Record) -> bool:
         """Return whether an admitted record is within its signer's rights."""
-        return allows(self._certificates[record.signer].may, record.kind, record.name)
+        return allows(self._certificates[record.signer].may, record.kind, record.name) or is_page(record)
 
     def _own_unlisted_reason(self, record: Record) -> Unlisted:
         """Return whether a record has expired or is withdrawn, ignoring the signer's status."""
@@ -293,7 +294,7 @@ class Catalog:
 
         That is how `newest: N` and mirrors rotate checkpoints. Not every record says so.
         """
-        if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
+        if not record.series or self.unlisted(record) is not Unlisted.EXPIRED or is_batch(record.name):
             return False
         return record.attrs.expired if record.withdrawn else self.cutoffs.is_cut_off(record)
 
@@ -475,8 +476,8 @@ class Catalog:
     def archive_entry(self, record: Record) -> ArchiveEntry | None:
         """Return what to store in order to archive a record; None if it must stay in memory.
 
-        Cutoffs stay, because they decide about other records. So do the records that only a cutoff ends,
-        because its carrier's next version or retirement lists them again.
+        Cutoffs and receipts stay, because they decide about other records. So do the records that only a
+        cutoff ends, because its carrier's next version or retirement lists them again.
         """
         key_hash, code = record.key.hash, self.unlisted(record)
         if (
@@ -485,7 +486,7 @@ class Catalog:
         ):
             return None
         attrs = record.attrs
-        if attrs.cutoff or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
+        if attrs.cutoff or attrs.receipts or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
             return None
         if record.withdrawn:
             reason = ArchiveReason.COUNTED_OUT if attrs.expired else ArchiveReason.WITHDRAWN

@@ -174,6 +174,9 @@ class VersionAttributes(NamedTuple):
     Deleted games (`content/descent.py`):
         deleted_games: The sum of all `Deletion`s from a database so far.
         deleted_since: Their highest `since`.
+
+    Queues:
+        receipts: In a tombstone of an inbox, the items that its program has taken: `content/batches.py`.
     """
 
     published_at: int = 0
@@ -209,6 +212,7 @@ class VersionAttributes(NamedTuple):
     went_back_at: int = 0
     file_names: bytes = b""
     history_from: int = 0
+    receipts: bytes = b""
 
     @property
     def runs(self) -> list[tuple[int, ...]]:

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
+from ringgossip.content.batches import is_batch
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import Target, target_of
@@ -117,6 +118,8 @@ class Planner:
 
     def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
         """Return the first rule that matches a name or, for a folder like `best-0.9/`, a file inside it."""
+        if is_batch(name.name):
+            return None  # `node/queue/inbox.py` delivers its items.
         by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
         by_content = (rule for rule in self.rules if self._scored.matches(rule, name))
         return next(by_name, None) or next(by_content, None)

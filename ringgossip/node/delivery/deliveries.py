@@ -3,7 +3,7 @@
 import os
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ from ringgossip._base.log import log
 from ringgossip._base.passes import Worklist
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
+from ringgossip.content.batches import is_batch
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
@@ -44,6 +45,7 @@ from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
+from ringgossip.node.queue.inbox import QueueInbox
 from ringgossip.problems import Problem, problem
 
 _MAX_WARNINGS: Final = 5
@@ -70,6 +72,7 @@ class Deliveries:
         self._engine = engine
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
+        self.inboxes: dict[str, QueueInbox] = {}  # by kind, from its first batch on
         self._stale = trio.Event()
         self._is_all_stale = True
         self._retired = Worklist[ArtifactKey]()
@@ -107,6 +110,9 @@ class Deliveries:
         """Schedule the deliveries that an event may call for."""
         if isinstance(event, _CHANGES) and self._destinations:
             kind, origin, name = event.artifact.split("/", 2)
+            if is_batch(name):
+                self._wake_inbox(kind)
+                return
             for each in dict.fromkeys((subject_of(name), name)):
                 self._mark(ArtifactKey(kind, origin, each))
         elif isinstance(event, NodeRetired) and self._destinations:
@@ -114,6 +120,19 @@ class Deliveries:
             self._is_all_stale |= keys is None
             self._retired.extend(keys or ())
             self._stale.set()
+
+    def _wake_inbox(self, kind: str) -> None:
+        if kind in self.inboxes:
+            self.inboxes[kind].wake()
+        elif any(rule.kind == kind and rule.keeps_until_taken for rule in self._engine.config.deliver):
+            self.inboxes[kind] = QueueInbox(kind, self._engine, self._commands)
+            self._stale.set()
+
+    async def flush_receipts(self, deadline: float) -> None:
+        """Sign what programs have taken from the inboxes, so that no other trainer gets it again."""
+        with trio.move_on_at(deadline):
+            for inbox in list(self.inboxes.values()):
+                await inbox.flush()
 
     def _mark(self, key: ArtifactKey) -> None:
         for destination in self._destinations.values():
@@ -141,6 +160,8 @@ class Deliveries:
         # The members of a storage group read our replicas in place, perhaps under other accounts.
         private = () if config.storage_group is not None else kinds_of_copies(config.deliver)
         self._engine.store.keep_private(private)
+        for kind in self._engine.core.query.queues.kinds():
+            self._wake_inbox(kind)
         for found in self._not_permitted():
             log.warning("%s", found.message)
         self._is_all_stale = True
@@ -148,7 +169,7 @@ class Deliveries:
 
     async def run(self) -> None:
         """Deliver, and run commands, until cancelled."""
-        keep_running, started = self._engine.faults.keep_running, set[Path]()
+        keep_running, started = self._engine.faults.keep_running, set[Path | str]()
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "the commands of `deliver:`", self._commands.run)
@@ -163,6 +184,9 @@ class Deliveries:
                             nursery.start_soon(keep_running, f"delivering to {folder}", destination.run)
                         elif is_all_stale:
                             await destination.mark_all()
+                    for kind in [kind for kind in self.inboxes if kind not in started]:
+                        started.add(kind)
+                        nursery.start_soon(keep_running, f"the inbox of {kind}", self.inboxes[kind].run)
                     while self._retired:
                         for key in self._retired.take(_BATCH):
                             self._mark(key)
@@ -223,16 +247,20 @@ class Deliveries:
     def to_json(self) -> dict[str, Any]:
         """Return the `delivered` section of `status`."""
         destinations = self._destinations.values()
-        problems = (
-            {"path": str(destination.folder / path), "reason": why}
+        inboxes = self.inboxes.values()
+        in_folders = (
+            (str(destination.folder / path), why)
             for destination in destinations
             for path, why in destination.problems.items()
         )
+        in_queues = (row for inbox in inboxes for row in inbox.problems.copy().items())
+        problems = ({"path": path, "reason": why} for path, why in chain(in_folders, in_queues))
+        everything: list[Destination | QueueInbox] = [*destinations, *inboxes]
         backups = {path: size for folder in destinations for path, size in folder.backups().items()}
         return {
             "rules": len(self._engine.config.deliver),
-            "count": sum(destination.count for destination in destinations),
-            "blocked": sum(len(destination.problems) for destination in destinations),
+            "count": sum(destination.count for destination in everything),
+            "blocked": sum(len(destination.problems) for destination in everything),
             "files": list(islice(problems, MAX_LISTED)),
             "backups": len(backups),
             "backup_bytes": sum(backups.values()),

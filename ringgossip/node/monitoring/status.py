@@ -210,6 +210,7 @@ class Monitor:
             "folders": folders_to_json(self.config),
             "shared": self.skipped.shape(),
             "saves": self._shares.saves_to_json(now),
+            "queues": core.query.queues.to_json(now),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
             "stored": stored._asdict(),

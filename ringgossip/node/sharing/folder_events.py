@@ -72,6 +72,7 @@ class FolderEvents:
 
     def __init__(self, mask: int, budget: WatchBudget | None = None) -> None:
         self.listeners: list[Callable[[str, bool], None]] = []  # get a path, and whether it was just saved
+        self.mask_listeners: list[Callable[[str, int], None]] = []  # get a path, and inotify's mask
         self._reported_mask = mask | inotify.IGNORED  # The kernel sends that unasked when a watch ends.
         self._mask = mask
         self._touches: list[Touches] = []
@@ -159,6 +160,8 @@ class FolderEvents:
                 touches.on_write(path)
             elif mask & inotify.ATTRIB:
                 touches.on_new_attributes(path)
+        for listener in self.mask_listeners:
+            listener(path, mask)
         if mask & self._reported_mask and folder not in self._only_for_touches:
             self._report(path, is_save=bool(mask & SAVES))
 

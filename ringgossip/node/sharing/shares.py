@@ -26,6 +26,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
+from ringgossip.node.queue.outbox import Outbox
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.fetching import FetchedFolder
@@ -68,6 +69,7 @@ class Shares:
         self._renames: dict[str, RenamedGames] = {}  # by kind
         self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
+        self._outboxes: list[Outbox] = []
         self._unattended: list[Path] = []
 
     def observed(self) -> list[SharedFolder]:
@@ -160,12 +162,14 @@ class Shares:
 
     async def flush(self, deadline: float) -> list[str]:
         """Publish all that programs have written; return the paths that are unpublished at `deadline`."""
-        unpublished = await flush_all(self.folders(), deadline)
+        folders: list[AnyFolder | Outbox] = [*self.folders(), *self._outboxes]
+        unpublished = await flush_all(folders, deadline)
+        await self._deliveries.flush_receipts(deadline)
         written = self._deliveries.written_links
         check_by = max(deadline, trio.current_time() + _MIN_CHECK_SECONDS)
         with trio.move_on_at(check_by), suppress(OperationFailed):
             if await written.flush(check_by):
-                unpublished = await flush_all(self.folders(), deadline)
+                unpublished = await flush_all(folders, deadline)
         return unpublished + written.unpublished()
 
     async def left_out(self, deadline: float) -> list[str]:
@@ -192,7 +196,12 @@ class Shares:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._engine.faults.keep_running, "scans of former folders", self.dropped.run)
             for share in shares:
-                (self._start_commits if share.commits else self._start)(share, nursery)
+                if share.outbox:
+                    self._start_outbox(share, nursery)
+                elif share.commits:
+                    self._start_commits(share, nursery)
+                else:
+                    self._start(share, nursery)
             nursery.start_soon(self._watch_unattended)
             if shares:
                 listings = {folder: tree.listing for folder, (tree, _) in self._trees.items()}
@@ -208,6 +217,12 @@ class Shares:
                 self._unattended = found
                 await trio.sleep(_UNATTENDED_POLL)
         self._unattended = []
+
+    def _start_outbox(self, share: ShareFolder, nursery: trio.Nursery) -> None:
+        engine, tree = self._engine, self._new_tree(share.folder, nursery)
+        outbox = Outbox(share, engine=engine, publisher=self._publisher, tree=tree, skipped=self.skipped)
+        self._outboxes.append(outbox)
+        nursery.start_soon(engine.faults.keep_running, f"outbox {share.folder}", outbox.run)
 
     def _start_commits(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine = self._engine
@@ -302,11 +317,11 @@ class Shares:
         return outcomes
 
 
-async def flush_all(folders: Iterable[AnyFolder], deadline: float) -> list[str]:
+async def flush_all(folders: Iterable[AnyFolder | Outbox], deadline: float) -> list[str]:
     """Flush these folders concurrently; return the paths that are still unpublished at `deadline`."""
     unpublished: list[Path] = []
 
-    async def flush(folder: AnyFolder) -> None:
+    async def flush(folder: AnyFolder | Outbox) -> None:
         unpublished.extend(await folder.flush(deadline))
 
     async with trio.open_nursery() as nursery:

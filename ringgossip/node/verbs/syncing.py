@@ -154,16 +154,16 @@ class SyncVerbs:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""
         await self._shares.started.wait()
         self._engine.require_open()
-        folders, end = self._shares.folders(), trio.current_time() + seconds
+        shares, end = self._engine.config.share, trio.current_time() + seconds
         with self._engine.pending.expect() as reply:
             core, is_last = self._engine.core, self._engine.config.may_not_return
             drain = partial(core.drain, reply.ticket, is_stop=is_stop, is_brief=is_brief, is_last=is_last)
             # What is published already moves at once, however long a snapshot takes.
-            self._engine.perform(drain(seconds, trio.current_time(), awaits_more=bool(folders)))
+            self._engine.perform(drain(seconds, trio.current_time(), awaits_more=bool(shares)))
             try:
                 unpublished = await self._shares.flush(end)
             finally:
-                if folders and not (reply.done.is_set() or self._engine.closed):
+                if shares and not (reply.done.is_set() or self._engine.closed):
                     now = trio.current_time()
                     self._engine.perform(drain(max(0.0, end - now), now))
             report = await reply.wait()
@@ -173,7 +173,7 @@ class SyncVerbs:
             remedy = (
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
             )
-            if any(folder.share.commits for folder in folders):
+            if any(share.commits for share in shares):
                 remedy = f"in a mirror with commits, run `ringgossip commit DIR`; elsewhere, {remedy}"
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
         dropped = [] if self._engine.closed else await self._shares.dropped.scan()

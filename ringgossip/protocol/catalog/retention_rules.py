@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
 from ringgossip.config.settings import RetentionRule
+from ringgossip.content.batches import is_batch
 from ringgossip.content.counted import (
     Checkpoint,
     checkpoint_folder,
@@ -151,6 +152,8 @@ class RetentionRules:
 
     def applied(self, draft: Draft) -> Draft:
         """Return a new version with our rules applied; terms that the publisher gave take precedence."""
+        if is_batch(draft.name):  # Only receipts end it. With this series, an inbox can do that for us.
+            return replace(draft, attrs=draft.attrs._replace(series=mirror_series(draft.kind, draft.name)))
         key = ArtifactKey(draft.kind, self._name, draft.name)
         is_given = draft.attrs.lifetime and not draft.attrs.lifetime_from
         attrs = draft.attrs._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.attrs
@@ -206,7 +209,7 @@ class RetentionRules:
         if not self.knows_own_records(now):
             self._due = now + _DELAY
             return []
-        listed = self._to_judge()
+        listed = [record for record in self._to_judge() if not is_batch(record.name)]
         plan = self._plan(listed)
         self._stuck = {rule: self._stuck.get(rule, now) for rule in plan.stuck}
         if plan.stuck:

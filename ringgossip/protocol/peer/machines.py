@@ -67,6 +67,7 @@ from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.target_selection import TargetSelection
 from ringgossip.protocol.previews import Previews
+from ringgossip.protocol.queues import Queues
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -511,6 +512,7 @@ class Machines:
         )
         self.unsent_versions = UnsentVersions(context, self.remembered)
         self.previews = Previews(context, restored.store)
+        self.queues = Queues(context, may_return=self.absent_holders.may_return)
 
     def _build_removal(self, context: Context) -> None:
         """Construct the machines that know what readers need, and those that remove other copies."""
@@ -743,6 +745,7 @@ class Machines:
         self.series.restore()
         for record in self.catalog.records():
             self.authorship.note_going_back(record)
+            self.queues.on_record_admitted(record)
             self.outline.update(record)
             self.ranking.restore(record, self.started_at)
         self.keep.restore(restored.flags, holdings)

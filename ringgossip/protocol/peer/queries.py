@@ -129,6 +129,7 @@ class Queries(MemberQueries):
 
         # What this node publishes.
         self.may_publish = m.authorship.may_publish
+        self.is_signing = m.authorship.is_busy
         self.knows_own_records = m.retention_rules.knows_own_records
         self.dropped_protections = m.authorship.dropped_protections
         self.is_ours = m.versions.is_ours
@@ -209,6 +210,8 @@ class Queries(MemberQueries):
         self.has_receiver = m.unsent_versions.has_receiver
         self.has_inbox_for = m.unsent_versions.has_inbox_for
         self.expects_receiver = m.unsent_versions.expects_receiver
+
+        self.queues = m.queues
 
         # The bucket.
         self.bucket_evidence = m.placement.bucket_evidence

@@ -17,10 +17,12 @@ Members may release a version that they would otherwise want, because it is outr
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import cached_property
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
+from ringgossip.content.batches import is_batch
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.filters import Filter, InnerExclusions, Skipping
@@ -112,8 +114,15 @@ def _why_taken(peer: Candidate) -> str:
     return "its `want:` names"
 
 
+def inbox_filter(filters: Iterable[Filter], kind: str) -> Filter | None:
+    """Return the first filter of an inbox for a kind. It takes every batch, and chooses among the items."""
+    return next((wanted for wanted in filters if wanted.is_inbox and wanted.kind == kind), None)
+
+
 def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
     """Return the first filter that a version passes. Sidecars pass with their file."""
+    if is_batch(record.name):
+        return inbox_filter(filters, record.kind)
     filters_of_kind = [wanted for wanted in filters if wanted.kind == record.kind]
     if not filters_of_kind:
         return None
@@ -127,7 +136,8 @@ def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
 
 def selects(peer: Candidate, record: Record) -> bool:
     """Return whether a peer's role, `want:` or filters select a version, regardless of all other rules."""
-    return record.kind in wanted_kinds(peer) or first_match(peer.filters, record) is not None
+    takes_kind = record.kind in wanted_kinds(peer) and not is_batch(record.name)
+    return takes_kind or first_match(peer.filters, record) is not None
 
 
 def skipping(peer: Candidate, record: Record) -> Skipping | None:
@@ -275,6 +285,8 @@ class Census:
 
     def for_version(self, record: Record) -> "Census":
         """Return the census for one version, given the members' filters and read rights."""
+        if is_batch(record.name):
+            return self._of_inboxes
         if not self._peers_by_filters and not self._peers_by_read_rights:
             return self
         matched = self._filter_matches(record)
@@ -290,6 +302,21 @@ class Census:
             census = Census(self.kind, self.members(), self.copies, matched, barred)
             put_newest(self._narrowed, cache_key, census, _MAX_NARROWED)
         return self._narrowed[cache_key]
+
+    @cached_property
+    def _of_inboxes(self) -> "Census":
+        """The census for a queue's batches: each inbox downloads them, and no other node holds a copy."""
+        matched, barred = [], []
+        for member in self.members():
+            wanted = inbox_filter(member.filters, self.kind)
+            if wanted is None:
+                barred.append((member.peer, "no_inbox"))
+            elif member.reader is not None and not member.reader.may_read_kind(self.kind):
+                barred.append((member.peer, "no_read_right"))
+            else:
+                matched.append((member.peer, wanted))
+        members = (replace(member, storage_group=None) for member in self.members())
+        return Census(self.kind, members, 0, matched, barred)
 
     def _filter_matches(self, record: Record) -> tuple[tuple[PeerId, Filter], ...]:
         """Return the members that want a version because of a filter, each with that filter.

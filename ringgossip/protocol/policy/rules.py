@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import provider_of
+from ringgossip.content.batches import is_batch
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
@@ -296,6 +297,13 @@ class Rules:
         """Return whether a version is listed only because no member confirms our clock."""
         has_expired_by_our_clock = 0 < record.expires_at <= self.overdue_until  # 0: it never expires
         return has_expired_by_our_clock and not self.catalog.unlisted(record)
+
+    def copies_for(self, record: Record, *, is_own: bool = False) -> int:
+        """Return how many copies a version should have besides its author's. Ours may need urgent ones."""
+        if is_batch(record.name):
+            return 1  # Only inboxes and the bucket hold it.
+        copies = self.settings.copies_of(record.kind)
+        return max(copies, self.plan(record.kind).copies) if is_own else copies
 
     def plan(self, kind: str) -> Plan:
         """Return the plan for spreading our publications of this kind."""

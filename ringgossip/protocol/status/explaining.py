@@ -186,7 +186,7 @@ class Explainer:
             node_state.is_wanted,
             node_state.is_held,
             tuple(sorted(names)),
-            0 if ended else self._rules.settings.copies_of(record.kind),
+            0 if ended else self._rules.copies_for(record),
             self._rules.plan(record.kind).name if record.origin == self._rules.myself().name else "",
             push_weight(candidate).value,
             urgency[1].value if urgency is not None and node_state.is_coming else None,
@@ -237,7 +237,7 @@ class Explainer:
             obstacles.absent or self._other_holders(record, holders, node_state.peer),
             self._in_bucket(record),
             self._survivor(record),
-            _copies(record.origin, on_nodes + in_bucket, self._rules.settings.copies_of(record.kind)),
+            _copies(record.origin, on_nodes + in_bucket, self._rules.copies_for(record)),
         ]
 
     def _about_claims(self, key: ArtifactKey, now: float) -> list[str]:

@@ -9,7 +9,9 @@ import os
 import sqlite3
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
+from ringgossip.content.batches import CHUNK_BYTES, is_batch
 from ringgossip.content.descent import descent
 from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
 from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
@@ -145,13 +147,16 @@ class Publishing:
         self._live.sync(waiting.stored for waiting in filter(None, map(self._unsigned.waiting_for, batch)))
 
     def take_over(self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar]) -> Prepared:
-        """Like `prepare`, for a finished database that this peer has written; the file becomes our copy.
+        """Like `prepare`, for a database or a batch that this peer has written; the file becomes our copy.
 
         The version has no source, so it takes its space once, and is never released as a deleted file.
         """
-        chunk_size = KINDS[kind].chunk_size
-        with contextlib.closing(open_reading(path)) as database:
-            facts = dict(inspection_of(count_games(database)).facts)
+        chunk_size = CHUNK_BYTES
+        facts: dict[str, Any] = {}
+        if not is_batch(name):
+            chunk_size = KINDS[kind].chunk_size
+            with contextlib.closing(open_reading(path)) as database:
+                facts = dict(inspection_of(count_games(database)).facts)
         with path.open("r+b", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
             stored = self._files.adopt(path, file.fileno(), size, chunk_size)

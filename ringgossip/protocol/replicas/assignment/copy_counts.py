@@ -113,13 +113,11 @@ class CopyCounts:
     def wanted(self, record: Record, older: Older | None = None) -> int:
         """Return the target number of copies in other failure domains."""
         our_name = self._rules.myself().name
-        copies = self._rules.settings.copies_of(record.kind)
+        copies = self._rules.copies_for(record, is_own=record.origin == our_name and older is None)
         if older is not None:
             copies = max(1, copies)
         if record.origin != our_name:
             copies = max(0, copies - 1)  # Our own copy counts toward the target, unless we are the author.
-        elif older is None:
-            copies = max(copies, self._rules.plan(record.kind).copies)  # The urgent copies.
         if older is not None or not self._placement.skips_spots(record):
             return copies
         # Copies that only ephemeral nodes could hold are not missing. The census counts the possible holders.

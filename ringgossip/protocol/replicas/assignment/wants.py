@@ -138,7 +138,8 @@ class Wants:
                 return permission
 
         # The census knows only those of our filters that fit in our metadata. Try the others too.
-        if refusal_code(verdict) == "not_wanted" and not self._rules.is_outranked_for(self._me, record):
+        is_unwanted = refusal_code(verdict) in ("not_wanted", "no_inbox")
+        if is_unwanted and not self._rules.is_outranked_for(self._me, record):
             matched = first_match(self._rules.settings.want_filters, record)
             if matched is not None:
                 return wanted_by_filter(self._name, matched)

@@ -16,6 +16,7 @@ from collections.abc import Container, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
+from ringgossip.content.batches import is_batch
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.extracts import extract_name, extract_name_for
@@ -286,7 +287,7 @@ class Placement:
             return False
         holders = self._replica_map.holders_of_this_or_later(current)
         replicas = self.count_staying_disks(peer for peer in holders if peer != newest.signer)
-        return replicas < self._rules.settings.copies_of(newest.kind)
+        return replicas < self._rules.copies_for(newest)
 
     def held_version(self, entry: bytes) -> Record | None:
         """Return our own visible copy of the version that an entry names, or of a later one."""
@@ -502,7 +503,10 @@ class Placement:
         for member in members:
             if member.name == record.origin:
                 continue
-            if skips_spots and is_spot(member, record.kind):
+            if is_batch(record.name):
+                if not selects(member, record):
+                    continue
+            elif skips_spots and is_spot(member, record.kind):
                 continue
             if member.reader is None or member.reader.may_read(*record.key):
                 yield member

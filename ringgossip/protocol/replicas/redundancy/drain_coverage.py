@@ -174,10 +174,7 @@ class DrainCoverage:
 
     def target_copies(self, record: Record) -> int:
         """Return a version's target number of copies."""
-        target = self._rules.settings.copies_of(record.kind)
-        if self.is_own(record):
-            urgent = self._rules.plan(record.kind).copies
-            target = max(target, urgent)
+        target = self._rules.copies_for(record, is_own=self.is_own(record))
         if self._context.versions.is_predecessor(record):
             target = max(target, 1)  # even under `copies: 0`
         return target

@@ -1,0 +1,142 @@
+"""Decide which files of an outbox are finished, and which of them make the next batch.
+
+A file is finished when no program has it open for writing, and it was renamed into place or has settled.
+Text and databases are no exception. Each state of a path is an item of its own.
+
+Each batch costs a record, a download and a receipt, so finished files wait briefly for company. That pause
+grows with the batches that are not yet done: an absent trainer must not use up the author's names.
+"""
+
+import math
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from ringgossip._base.signature import Signature
+from ringgossip.content.batches import MAX_ITEMS, Item
+
+MIN_PAUSE: Final = 0.1  # seconds between batches that are not full
+_PAUSE_PER_BATCH: Final = 0.001
+_FULL_BYTES: Final = 16 << 20
+_WRITER_POLL: Final = 0.5  # seconds
+
+
+class Found(NamedTuple):
+    """What a check of a path has found."""
+
+    signature: Signature
+    is_renamed: bool  # into place, and not written since
+    is_open: bool  # for writing
+
+
+class _Unfinished(NamedTuple):
+    signature: Signature
+    since: float
+    check_at: float
+
+
+class OutboxFiles:
+    """The files of one outbox, by their paths."""
+
+    def __init__(self, settle_seconds: float) -> None:
+        self._settle_seconds = settle_seconds
+        self._unfinished: dict[str, _Unfinished] = {}
+        self._finished: dict[str, Signature] = {}  # in the order in which they are to be sent
+        self._packed: dict[str, Item] = {}  # the latest item of each path, until that is done
+        self._inodes: dict[str, int] = {}  # of those files in this run. A volume's may change at a restart.
+        self._refused: dict[str, tuple[Signature, str]] = {}
+        self._packed_at = -math.inf
+
+    # --- what is in the folder --------------------------------------------------------------------
+
+    def is_known(self, path: str, signature: Signature) -> bool:
+        """Return whether this state of a file is packed, waits for that, or was refused."""
+        if self._finished.get(path) == signature or self._refused.get(path, (None,))[0] == signature:
+            return True
+        item = self._packed.get(path)
+        if item is None or (item.size, item.modified_ns) != (signature.size, signature.mtime):
+            return False
+        return self._inodes.setdefault(path, signature.inode) == signature.inode
+
+    def found(self, files: dict[str, Found], now: float) -> None:
+        """Note new states of files. Those that are finished join the queue in the order of their changes."""
+        for path in sorted(
+            files, key=lambda path: (files[path].signature.ctime, files[path].signature.mtime)
+        ):
+            signature, is_renamed, is_open = files[path]
+            before = self._unfinished.get(path)
+            since = before.since if before is not None and before.signature == signature else now
+            self.gone(path)
+            if not is_open and (is_renamed or now >= since + self._settle_seconds):
+                self._finished[path] = signature
+            else:
+                check_at = now + _WRITER_POLL if is_open else since + self._settle_seconds
+                self._unfinished[path] = _Unfinished(signature, since, check_at)
+
+    def gone(self, path: str) -> None:
+        """Note that a path has no file to send."""
+        self._unfinished.pop(path, None)
+        self._finished.pop(path, None)
+        self._refused.pop(path, None)
+
+    def refuse(self, path: str, signature: Signature, why: str) -> None:
+        """Note that a file cannot be sent as it is."""
+        self.gone(path)
+        self._refused[path] = signature, why
+
+    def to_check(self, now: float) -> list[str]:
+        """Return the files that may be finished by now."""
+        return [path for path, file in self._unfinished.items() if now >= file.check_at]
+
+    def refusals(self) -> dict[str, str]:
+        return {path: why for path, (_, why) in self._refused.items()}
+
+    def unsent(self) -> list[str]:
+        """Return the files that are yet to be packed."""
+        return [*self._finished, *self._unfinished]
+
+    # --- batches ----------------------------------------------------------------------------------
+
+    def next_batch(self, open_batches: int, now: float) -> dict[str, Signature]:
+        """Return the files to pack now. They stay in the queue until `packed`, `gone` or `refuse`."""
+        files: dict[str, Signature] = {}
+        size = 0
+        for path, signature in islice(self._finished.items(), MAX_ITEMS):
+            if files and size + signature.size > _FULL_BYTES:
+                return files
+            files[path] = signature
+            size += signature.size
+        is_due = len(files) == MAX_ITEMS or now >= self._batch_at(open_batches)
+        return files if is_due else {}
+
+    def _batch_at(self, open_batches: int) -> float:
+        return self._packed_at + MIN_PAUSE + _PAUSE_PER_BATCH * open_batches
+
+    def next_wakeup(self, open_batches: int) -> float:
+        """Return when a batch or a check is due."""
+        checks = (file.check_at for file in self._unfinished.values())
+        return min(
+            self._batch_at(open_batches) if self._finished else math.inf, min(checks, default=math.inf)
+        )
+
+    def packed(self, items: Iterable[Item], now: float) -> None:
+        """Note the items of a batch that was just signed."""
+        self._packed_at = now
+        for item in items:
+            self.gone(item.path)
+            self._packed[item.path] = item
+            self._inodes[item.path] = item.inode
+
+    def restore(self, items: Iterable[Item]) -> None:
+        """Note the items of a batch from before the start. Call this for the oldest batch first."""
+        self._packed |= {item.path: item for item in items}
+
+    def is_latest(self, item: Item) -> bool:
+        """Return whether no later item has this path, so that the file may still be this one."""
+        return self._packed.get(item.path) is item
+
+    def forget(self, item: Item) -> None:
+        """Note that an item is done, or that its batch has ended. A file at its path is then a new item."""
+        if self.is_latest(item):
+            del self._packed[item.path]
+            self._inodes.pop(item.path, None)

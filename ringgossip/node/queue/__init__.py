@@ -1,0 +1,1 @@
+"""The tasks behind `--outbox`, and behind an inbox for the items of a queue."""

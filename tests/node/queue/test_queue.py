@@ -1,0 +1,300 @@
+"""An outbox and an inbox make a queue: each item is taken once, and then ends. Real peers in virtual time."""
+
+import os
+import shutil
+import sqlite3
+from contextlib import closing
+from random import Random
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from ringgossip.storage.queue.inbox_folder import InboxFolder
+from tests.helpers.virtual.bucket_restores import add_bucket
+from tests.helpers.virtual.queues import INBOX, TRAINER, WORKER, folder, paths, put, stored_bytes, take
+from tests.helpers.virtual.scenarios import on, problems
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pair = on(w=WORKER, t=TRAINER)
+SOON = 15  # seconds, which include the first contact
+PATIENT = {"repair_after_seconds": 120}
+
+
+def listed(machine) -> list[str]:
+    return [artifact.name for artifact in machine.peer.artifacts()]
+
+
+@on(w=WORKER, other=WORKER, t=TRAINER)
+async def test_file_stays_until_it_is_taken_and_then_ends_everywhere(start, w, other, t):
+    folder(other).mkdir()
+    put(w, "a.bin")
+    put(w, "run/b.bin")
+    await trio.sleep(90)
+    assert paths(t) == ["w/a.bin", "w/run/b.bin"] and paths(w) == ["a.bin", "run/b.bin"]
+    assert stored_bytes(other) == 0 and not problems(w) and not problems(t)
+    assert [(row["waiting"], row["inboxes"]) for row in other.peer.status()["queues"]] == [(2, ["t"])]
+    assert take(t, "w/a.bin") == ["a.bin"]
+    await trio.sleep(3)
+    assert paths(w) == ["run/b.bin"]
+    take(t)
+    await trio.sleep(SOON)
+    assert paths(w) == paths(t) == listed(w) == listed(t) == []
+    assert stored_bytes(w) == stored_bytes(t) == 0
+
+
+@pair
+async def test_name_that_is_written_again_replaces_none_that_waits(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    for text in ("first", "second", "third"):
+        put(w, "r.bin", text)
+        await trio.sleep(1)
+    for text in ("first", "second", "third"):
+        assert paths(w) == ["r.bin"] and take(t) == [text]
+        await trio.sleep(3)
+    assert paths(w) == paths(t) == []
+
+
+@pair
+async def test_open_text_and_databases_wait_until_they_are_closed(start, w, t):
+    folder(w).mkdir()
+    with (folder(w) / "r.jsonl").open("w") as lines, closing(sqlite3.connect(folder(w) / "r.db")) as database:
+        print("{}", file=lines, flush=True)
+        database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE moves (x)")
+        await trio.sleep(90)
+        assert paths(t) == []
+    await trio.sleep(SOON)
+    assert paths(t) == ["w/r.db", "w/r.jsonl"]
+
+
+@pair
+async def test_open_or_changed_file_is_not_deleted(start, w, t):
+    for name in ("open", "changed", "disguised"):
+        put(w, name)
+    await trio.sleep(SOON)
+    await w.stop()
+    (folder(w) / "changed").write_text("anew")
+    before = (folder(w) / "disguised").stat()
+    (folder(w) / "disguised").write_text("DISGUISED")
+    os.utime(folder(w) / "disguised", ns=(before.st_atime_ns, before.st_mtime_ns))
+    with (folder(w) / "open").open("a"):
+        take(t)
+        await start(w)
+        await trio.sleep(2 * SOON)
+        assert paths(w) == ["changed", "disguised", "open"]
+        assert take(t) == ["anew", "DISGUISED"]
+    await trio.sleep(SOON)
+    assert paths(w) == paths(t) == []
+
+
+@pair
+async def test_odd_names_arrive_and_broken_files_are_named(start, w, t):
+    names = [
+        "A.png.txt",
+        "a.png.txt",
+        "aux.json",
+        "back\\slash",
+        "line\nbreak",
+        "pass@1/x",
+        os.fsdecode(b"\xff"),
+    ]
+    for name in names:
+        put(w, name)
+    put(w, "half.parquet", "PAR1" + "x" * 100)
+    (folder(w) / "aux.json").chmod(0o755)
+    await trio.sleep(SOON)
+    assert paths(t) == [f"w/{name}" for name in names]
+    assert os.access(folder(t) / "w/aux.json", os.X_OK)
+    assert "half.parquet is not published: it is a truncated" in problems(w)["not_published"]
+    assert (await w.peer.drain(5)).unpublished == (str(folder(w) / "half.parquet"),)
+
+
+@on(w=WORKER | PATIENT, t=TRAINER, e=TRAINER)
+async def test_absent_inbox_counts_for_a_while_also_across_a_restart(start, w, t, e):
+    put(w, "a")
+    await trio.sleep(SOON)
+    take(t)
+    await trio.sleep(200)
+    assert paths(w) == ["a"]
+    await e.stop()
+    await w.stop()
+    await start(w)
+    await trio.sleep(50)
+    assert paths(w) == ["a"]
+    await trio.sleep(150)
+    assert paths(w) == []
+
+
+@on(w=WORKER, t=TRAINER, e=TRAINER)
+async def test_drained_inbox_does_not_count(start, w, t, e):
+    put(w, "a")
+    await trio.sleep(SOON)
+    assert (await e.peer.drain(10)).complete
+    await e.stop(cleanly=True)
+    take(t)
+    await trio.sleep(SOON)
+    assert paths(w) == []
+
+
+@on(
+    w=WORKER | {"retention": [{"kind": "rollouts", "seconds": 30}]},
+    t={"deliver": [INBOX | {"match": "*.pt"}]},
+)
+async def test_file_that_no_inbox_has_had_taken_never_ends(start, w, t):
+    put(w, "a.txt")
+    put(w, "b.pt")
+    await trio.sleep(SOON)
+    assert take(t) == ["b.pt"]
+    await trio.sleep(200)
+    assert paths(w) == ["a.txt"] and len(listed(w)) == 1
+
+
+@pytest.mark.parametrize("loses", ["the machine", "the data folder", "the inbox"])
+def test_replaced_trainer_gets_exactly_what_was_not_taken(tmp_path, loses):
+    @on(w=WORKER, t=TRAINER, new=TRAINER)
+    async def story(start, w, t, new):
+        await new.stop()
+        shutil.rmtree(new.disk / "data")
+        await w.stop()
+        for name in "abcd":
+            put(w, name)
+        await start(w)
+        await trio.sleep(SOON)
+        take(t, "w/a", "w/c")
+        await trio.sleep(2)
+        await t.stop()
+        if loses == "the inbox":
+            folder(t).rename(t.work / "lost")
+            folder(t).mkdir()
+        elif loses == "the data folder":
+            shutil.rmtree(t.data)
+        await start(successor := new if loses == "the machine" else t)
+        await trio.sleep(2 * SOON)
+        assert paths(successor) == ["w/b", "w/d"] and not problems(successor).get("not_delivered")
+
+    story(tmp_path)
+
+
+@pair
+async def test_items_of_a_gone_worker_end_and_it_deletes_them_on_its_return(start, w, t):
+    put(w, "a")
+    await trio.sleep(SOON)
+    assert (await w.peer.drain(10)).complete
+    await w.stop(cleanly=True)
+    take(t)
+    await trio.sleep(90)
+    assert listed(t) == [] and stored_bytes(t) == 0
+    await start(w)
+    await trio.sleep(SOON)
+    assert paths(w) == paths(t) == []
+    put(w, "b")
+    await trio.sleep(SOON)
+    assert take(t) == ["b"]
+
+
+@on(w=WORKER, other=WORKER, t=TRAINER)
+async def test_drain_fails_without_an_inbox(start, w, other, t):
+    await t.stop()
+    put(w, "a")
+    await trio.sleep(SOON)
+    assert not (await w.peer.drain(10)).complete
+
+
+@pair
+async def test_worker_that_lost_its_data_folder_sends_nothing_twice(start, w, t):
+    for name in "ab":
+        put(w, name)
+    await trio.sleep(SOON)
+    await w.stop()
+    shutil.rmtree(w.data)
+    assert take(t, "w/a") == ["a"]
+    await start(w)
+    await trio.sleep(2 * SOON)
+    assert paths(w) == ["b"] and take(t) == ["b"]
+    await trio.sleep(SOON)
+    assert paths(w) == paths(t) == listed(t) == []
+
+
+@pair
+async def test_bucket_keeps_items_for_an_absent_trainer_until_they_are_taken(start, w, t):
+    bucket = await add_bucket(start, w, prune=True)
+    await t.stop()
+    t.settings["bucket"] = w.settings["bucket"]
+    put(w, "a", "rollout" + os.urandom(50_000).hex())
+    await trio.sleep(2 * SOON)
+    assert (await w.peer.drain(30)).complete
+    await w.stop(cleanly=True)
+    await start(t)
+    await trio.sleep(60)
+    assert [text[:7] for text in take(t)] == ["rollout"]
+    await trio.sleep(1200)
+    objects = (path for path in bucket.rglob("*") if path.is_file())
+    assert sum(path.stat().st_size for path in objects) < 30_000
+
+
+@pytest.mark.parametrize("step", ["sync_staged", "place", "sync_placed"])
+def test_inbox_that_is_killed_while_it_places_delivers_once(tmp_path, step):
+    class Killed(Exception):
+        pass
+
+    @pair
+    async def story(start, w, t):
+        with patch.object(InboxFolder, step, side_effect=Killed), patch.object(t.peer._engine.faults, "note"):
+            put(w, "a")
+            while not t.peer._deliveries.inboxes or not getattr(InboxFolder, step).called:
+                await trio.sleep(0.05)
+            await t.stop()
+        taken = take(t)
+        await start(t)
+        await trio.sleep(SOON)
+        assert taken + take(t) == ["a"]
+        await trio.sleep(SOON)
+        assert paths(w) == paths(t) == []
+
+    story(tmp_path)
+
+
+@pair
+async def test_names_are_used_again(start, w, t):
+    for step in range(150):
+        put(w, f"r-{step}")
+        await trio.sleep(0.5)
+        take(t)
+    assert t.peer._engine.core.query.catalog_size() < 30
+
+
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 41))]
+)
+def test_each_item_is_taken_once_through_random_kills(tmp_path, seed):
+    @on(v=WORKER, w=WORKER, t=TRAINER, e=TRAINER)
+    async def story(start, v, w, t, e):
+        random = Random(seed)
+        written, taken = [], {t: [], e: []}
+        for worker in (v, w):
+            folder(worker).mkdir()
+        await trio.sleep(SOON)
+        for _ in range(120):
+            worker, trainer = random.choice((v, w)), random.choice((t, e))
+            for _ in range(random.choice((0, 1, 1, 5, 70))):
+                written.append(f"{len(written)}")
+                free = {f"r{number}" for number in range(3)}.difference(paths(worker))
+                put(worker, min(free, default=f"step/{written[-1]}"), written[-1])
+            if random.random() < 0.7 and (some := [path for path in paths(trainer) if random.random() < 0.8]):
+                taken[trainer] += take(trainer, *some)
+            if random.random() < 0.2:
+                machine = random.choice((v, w, t, e))
+                await (machine.stop(cleanly=random.random() < 0.2) if machine.peer else start(machine))
+            await trio.sleep(random.choice((0, 0.01, 0.1, 1, 3)))
+        for machine in (v, w, t, e):
+            if machine.peer is None:
+                await start(machine)
+        for _ in range(20):
+            await trio.sleep(3)
+            for trainer in (t, e):
+                taken[trainer] += take(trainer)
+        assert sorted(taken[t]) == sorted(taken[e]) == sorted(written)
+        assert paths(v) == paths(w) == listed(t) == []
+
+    story(tmp_path)
