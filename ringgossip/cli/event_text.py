@@ -10,6 +10,7 @@ from ringgossip._base.text import (
     seconds_text,
     utc_text,
 )
+from ringgossip.content.batches import is_batch
 from ringgossip.events import Event
 from ringgossip.protocol.membership.releases import too_old
 
@@ -21,6 +22,8 @@ def sentence(event: Event) -> str:
 
 def is_news(event: Event) -> bool:
     """Return whether an event is logged without `--verbose`: mainly membership changes and problems."""
+    if isinstance(event, events.ArtifactExpired) and is_batch(event.artifact.split("/", 2)[-1]):
+        return False  # A queue ends many a second.
     return isinstance(event, _LOGGED_EVENTS)
 
 

@@ -3,7 +3,8 @@
 A file is finished when no program has it open for writing, and it was renamed into place or has settled.
 Text and databases are no exception. Each state of a path is an item of its own.
 
-Each batch costs a record, a download and a receipt, so finished files wait briefly for company. That pause
+Each batch costs a download, a receipt, and a record on every member, so finished files wait briefly for
+company. That pause grows with the busy workers, so that all together sign about 25 batches a second. It also
 grows with the batches that are not yet done: an absent trainer must not use up the author's names.
 """
 
@@ -15,7 +16,8 @@ from typing import Final, NamedTuple
 from ringgossip._base.signature import Signature
 from ringgossip.content.batches import MAX_ITEMS, Item
 
-MIN_PAUSE: Final = 0.1  # seconds between batches that are not full
+_MIN_PAUSE: Final = 0.2  # seconds between batches that are not full; gossip sends no more often
+_PAUSE_PER_AUTHOR: Final = 0.04
 _PAUSE_PER_BATCH: Final = 0.001
 _FULL_BYTES: Final = 16 << 20
 _WRITER_POLL: Final = 0.5  # seconds
@@ -46,6 +48,7 @@ class OutboxFiles:
         self._inodes: dict[str, int] = {}  # of those files in this run. A volume's may change at a restart.
         self._refused: dict[str, tuple[Signature, str]] = {}
         self._packed_at = -math.inf
+        self.authors = 0  # that have listed batches of this kind
 
     # --- what is in the folder --------------------------------------------------------------------
 
@@ -110,7 +113,8 @@ class OutboxFiles:
         return files if is_due else {}
 
     def _batch_at(self, open_batches: int) -> float:
-        return self._packed_at + MIN_PAUSE + _PAUSE_PER_BATCH * open_batches
+        pause = max(_MIN_PAUSE, _PAUSE_PER_AUTHOR * self.authors)
+        return self._packed_at + pause + _PAUSE_PER_BATCH * open_batches
 
     def next_wakeup(self, open_batches: int) -> float:
         """Return when a batch or a check is due."""

@@ -50,7 +50,7 @@ from ringgossip.storage.queue.outbox_folder import delete_item, sync_deletions
 
 _POLL: Final = 0.5  # seconds between checks of the receipts
 _FLUSH_POLL: Final = 0.05
-_POLL_PER_BATCH: Final = 0.0002  # Each check visits all our batches.
+_POLL_PER_BATCH: Final = 0.0002  # Each check visits all batches.
 _REUSE_SECONDS: Final = 1.0  # If a new batch takes a slot in this time, the old one needs no tombstone.
 _RETRY: Final = 5.0
 _WRITTEN: Final = inotify.MODIFY | inotify.CLOSE_WRITE | inotify.CREATE
@@ -129,7 +129,9 @@ class Outbox:
         await self._scan()
         if trio.current_time() >= self._check_at:
             await self._delete_done()
-            self._check_at = trio.current_time() + _POLL + _POLL_PER_BATCH * len(self._batches)
+            listed = self._query.queues.batches(self.share.kind)
+            self._files.authors = len({batch.origin for batch in listed})
+            self._check_at = trio.current_time() + _POLL + _POLL_PER_BATCH * len(listed)
         if files := self._files.next_batch(len(self._batches), trio.current_time()):
             await self._publish(files)
             self._wake.set()  # The next batch may be full.
@@ -173,7 +175,8 @@ class Outbox:
         """Return the files whose state is new. Blocks; the event loop does not use `_files` meanwhile."""
         self._tree.update(reported)
         found = {}
-        for path in self._subscription.take() | dict.fromkeys(due):
+        # A scan may see a renamed file before or after its event.
+        for path in self._subscription.take() | dict.fromkeys([*due, *renamed]):
             file = self.share.folder / path
             try:
                 status = file.lstat()

@@ -5,6 +5,7 @@ base noted that it had seen each version of the chain, and that each of their ga
 later version. The newest chains always stay, so by induction every game remains in some version.
 """
 
+from ringgossip.content.batches import is_batch
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
@@ -61,7 +62,7 @@ def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Coll
     `kept` has the sequences of the last versions of earlier epochs, and of those before a database shrank.
     """
     older = range(0 if expired else bases_to_leave(newest), len(chains))[::-1]
-    if not KINDS[newest.kind].live:
+    if not KINDS[newest.kind].live or is_batch(newest.name):
         return list(older)
     if expired:
         return list(older) if goes_at_expiry(newest.kind) else []

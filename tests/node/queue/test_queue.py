@@ -216,8 +216,8 @@ async def test_worker_that_lost_its_data_folder_sends_nothing_twice(start, w, t)
     assert paths(w) == paths(t) == listed(t) == []
 
 
-@pair
-async def test_bucket_keeps_items_for_an_absent_trainer_until_they_are_taken(start, w, t):
+@on(w=WORKER, t=TRAINER, other=WORKER)
+async def test_bucket_keeps_items_for_an_absent_trainer_until_they_are_taken(start, w, t, other):
     bucket = await add_bucket(start, w, prune=True)
     await t.stop()
     t.settings["bucket"] = w.settings["bucket"]
@@ -298,3 +298,19 @@ def test_each_item_is_taken_once_through_random_kills(tmp_path, seed):
         assert paths(v) == paths(w) == listed(t) == []
 
     story(tmp_path)
+
+
+@on(t=TRAINER, **{f"w{number}": WORKER for number in range(8)})
+async def test_busy_workers_send_few_batches_and_items_hardly_wait(start, t, *workers):
+    for worker in workers:
+        folder(worker).mkdir()
+    await trio.sleep(SOON)
+    written, delays = {}, []
+    for tick in range(80):
+        for name, worker in enumerate(workers if tick < 60 else (), 8 * tick):
+            put(worker, str(name))
+            written[str(name)] = trio.current_time()
+        await trio.sleep(0.1)
+        delays += [trio.current_time() - written[name] for name in take(t)]
+    assert len(delays) == 480 and max(delays) < 2
+    assert t.peer.status()["counters"]["artifacts_completed"] < 25 * 6
