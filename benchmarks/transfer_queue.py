@@ -43,7 +43,7 @@ def write(outboxes: list[Path], count: int, rate: float, written: dict[str, floa
         if rate:
             time.sleep(max(0.0, began + number / rate - time.monotonic()))
         elif number % (50 * WORKERS) < WORKERS:
-            wait_until(lambda outbox=outbox: len(os.listdir(outbox)) < BACKLOG, 600, "an outbox to drain")
+            wait_until(lambda outbox=outbox: len(list(outbox.iterdir())) < BACKLOG, 600, "an outbox to drain")
         (outbox / "new.tmp").write_bytes(os.urandom(ITEM_BYTES))
         name = f"{tag}-{number}.bin"
         written[name] = time.monotonic()

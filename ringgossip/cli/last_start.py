@@ -38,16 +38,10 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
         if value:
             words += [f"--{name}", str(value.absolute() if isinstance(value, Path) else value)]
     for share in flags.get("share", ()):
-        words += [_option_of(share), f"{share.kind}={share.folder}"]
+        words += [f"--{share.use}", f"{share.kind}={share.folder}"]
     for rule in flags.get("deliver", ()):
         words += ["--inbox" if rule.once else "--deliver", f"{rule.kind}={rule.folder}"]
     return words + _key_words(flags.get("share", ()), flags.get("deliver", ()))
-
-
-def _option_of(share: Any) -> str:
-    if share.outbox:
-        return "--outbox"
-    return "--mirror" if share.mirror else "--share"
 
 
 def _key_words(shares: Sequence[Any], rules: Sequence[Any]) -> list[str]:

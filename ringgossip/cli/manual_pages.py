@@ -43,6 +43,7 @@ PARTS = {
         "folder-rules": "when a file is published and delivered",
         "your-own-files": "leftovers, and files in the way of a delivery",
         "mirror-rules": "how saves are inferred, sent and replaced",
+        "queues": "outboxes and inboxes: when a file is sent, and when it is deleted",
         "duplicate-rules": "what dedupe leaves out",
         "sqlite": "locks, tight disks and deleted games",
         "many-files": "how changes are found, and the limits",

@@ -63,7 +63,8 @@ def problems_of(status: Mapping[str, Any]) -> list[Problem]:
 
 def folders_text(folders: Sequence[Mapping[str, str]]) -> str:
     """Return the `folders` of a status in one line."""
-    phrases = [f"{entry['use']}s {entry['kind']}={entry['folder']}" for entry in folders]
+    verbs = {"share": "shares", "mirror": "mirrors", "outbox": "has the outbox", "deliver": "delivers"}
+    phrases = [f"{verbs[entry['use']]} {entry['kind']}={entry['folder']}" for entry in folders]
     return printable(", ".join(phrases)) or "none is shared or delivered"
 
 
@@ -137,6 +138,12 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "folders", [folders_text(status["folders"])] if "folders" in status else []
     for mirror in status["saves"]:
         yield from _saves(mirror, is_named=len(status["saves"]) > 1)
+    for queue in status.get("queues", ()):
+        yield "queue", [
+            f"{queue['kind']} has {count_text(queue['waiting'], 'item')}",
+            f"the oldest for {seconds_text(queue['oldest_seconds'])}" if queue["waiting"] else "",
+            f"inbox on {names_text(queue['inboxes'])}" if queue["inboxes"] else "no inbox",
+        ]  # fmt: skip
     yield "members", [phrase(f"{{}} {state}", f"members {state}") for state in status["members"]]
     yield "artifacts", [
         phrase("{} in the cluster", "sync artifacts", always=True),

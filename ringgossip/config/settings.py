@@ -159,6 +159,13 @@ class ShareFolder:
     outbox: bool = key(SWITCH, "send each file to the inboxes, and delete it once it is taken", default=False)
 
     @property
+    def use(self) -> str:
+        """The name of the flag that makes such an entry."""
+        if self.outbox:
+            return "outbox"
+        return "mirror" if self.mirror else "share"
+
+    @property
     def dedupes_games(self) -> bool:
         """Whether files are compared under any name. Programs load the other kinds by their names."""
         return self.dedupe and KINDS[self.kind].has_games

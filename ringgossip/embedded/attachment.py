@@ -123,14 +123,16 @@ class Attachment:
         if not (config.share or config.deliver):
             return
         folders = self._client.status()["folders"]
-        used = {(row["use"] == "deliver", row["kind"], os.path.realpath(row["folder"])) for row in folders}
+        used = {(row["use"], row["kind"], os.path.realpath(row["folder"])) for row in folders}
         peer = f"the peer that already runs on {self.data}"
         remedy = "restart it with that folder, or give this program its own `data:`"
         for share in config.share:
-            if (False, share.kind, os.path.realpath(share.folder)) not in used:
-                raise StoreError(f"{peer} does not share {share.folder}: {remedy}")
+            uses = ["outbox"] if share.outbox else ["share", "mirror"]
+            if not any((use, share.kind, os.path.realpath(share.folder)) in used for use in uses):
+                lack = "has no outbox" if share.outbox else "does not share"
+                raise StoreError(f"{peer} {lack} {share.folder}: {remedy}")
         for rule in config.deliver:
-            if (True, rule.kind, os.path.realpath(rule.folder)) not in used:
+            if ("deliver", rule.kind, os.path.realpath(rule.folder)) not in used:
                 log.warning("%s does not deliver to %s: %s", peer, rule.folder, remedy)
 
     def _open(self) -> None:

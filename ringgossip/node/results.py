@@ -367,7 +367,7 @@ def drain_result(report: DrainReport, unpublished: list[str], folders: list[str]
 
 def folders_to_json(config: PeerConfig) -> list[dict[str, str]]:
     """Return the `folders` of `status`: what is shared, mirrored and delivered."""
-    rows = [("mirror" if share.mirror else "share", share.kind, share.folder) for share in config.share]
+    rows = [(share.use, share.kind, share.folder) for share in config.share]
     rows += [("deliver", rule.kind, rule.folder) for rule in config.deliver]
     return [
         {"use": use, "kind": kind, "folder": str(folder.absolute())}

@@ -233,6 +233,31 @@ def test_flag_without_a_folder_that_it_applies_to_is_refused(line: str, capsys: 
     assert capsys.readouterr().err.startswith("error: --") and not Path("a").exists()
 
 
+def test_flags_of_a_queue_set_its_keys_and_are_recorded() -> None:
+    data = first_node().data
+    flags = folder_flags([], [], outbox=["rollouts=out"], inbox=["scores=in"])
+    config = load_config(None, flags=flags)
+    assert [share.outbox for share in config.share] == [True]
+    assert [(rule.once, rule.is_by_node) for rule in config.deliver] == [(True, True)]
+    last_start.record(data, last_start.command_of("start", {"config_path": None}, flags, data))
+    recalled = last_start.with_last_flags(load_config(None), None)
+    assert (recalled.share, recalled.deliver) == (config.share, config.deliver)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("--outbox games=g", "a name of your own"),
+        ("--outbox r=a --outbox r=b", "two outboxes"),
+        ("--outbox r=a --share files=a/logs", "overlaps"),
+        ("--outbox r=a --inbox r=a", "overlaps"),
+    ],
+)
+def test_outbox_that_would_delete_other_files_is_refused(line: str, cause: str, capsys: Captured) -> None:
+    assert main(["start", *line.split()]) == 2
+    assert cause in capsys.readouterr().err
+
+
 def test_recorded_command_has_the_flags_and_a_run_without_them_is_warned() -> None:
     data = first_node().data
     flags = folder_flags(["npz=n"], ["models=d"], **KEYS)

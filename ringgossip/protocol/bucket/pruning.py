@@ -5,10 +5,10 @@ base noted that it had seen each version of the chain, and that each of their ga
 later version. The newest chains always stay, so by induction every game remains in some version.
 """
 
-from ringgossip.content.batches import is_batch
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
+from ringgossip.content.batches import is_batch
 from ringgossip.content.descent import Descent, descent, outlasts_expiry
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
