@@ -36,7 +36,7 @@ from tests.helpers.virtual.programs import ACCIDENTS, ROTATIONS
 from tests.search.drawing import draw
 from tests.search.fixed import FIXED, RUNS
 from tests.search.playing import Play
-from tests.search.replacements import ReplacementSteps
+from tests.search.queues import QueueSteps
 from tests.search.seeding import fix_order_of_sets
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
@@ -162,7 +162,7 @@ def _story_file(path: Path) -> Path:
     if not (isinstance(story, dict) and {"peers", "workload"} <= story.keys()):
         raise argparse.ArgumentTypeError(f"{path} holds no story: only a run that fails prints one")
     words = (word for step in story["workload"] for word in step)
-    if unknown := [word for word in words if not hasattr(ReplacementSteps, word)]:
+    if unknown := [word for word in words if not hasattr(QueueSteps, word)]:
         raise argparse.ArgumentTypeError(f"{path}: {unknown[0]} is not a step in tests/search/steps.py")
     return path
 

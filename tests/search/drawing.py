@@ -1,11 +1,12 @@
 """Draw a story for real peers: one of the simulator's stories, with programs and departures added.
 
-Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`chunk_spans.py`).
+Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`).
 Those four and two others run `start` and `join`, with default settings. In one, a trainer commits
 (`commits.py`), or two jobs share a mirror (`series.py`). In every other ten, the kind `files` has a name of
 the user's. Every seventh seed has network volumes.
- Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, four in 23 have
-replaced hosts, lost keepers or a busy disk (`replacements.py`).
+
+Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, four in 23 have
+replaced hosts, lost keepers or a busy disk (`replacements.py`), and two have a queue (`queues.py`).
 """
 
 import json
@@ -21,6 +22,7 @@ from tests.helpers.virtual.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
 from tests.search.commits import draw_commits
 from tests.search.fleets import draw_fleet
 from tests.search.hosts import draw_hosts
+from tests.search.queues import draw_queue
 from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
 from tests.search.runs import draw_run, with_commands
 from tests.search.series import draw_series
@@ -33,14 +35,21 @@ _INSTEAD = {"partition": "restart", "pause": "restart", "enroll": "restart"}
 _MAX_MACHINES = 4
 _FIRST_HUNTED = 1_000_000  # Lower seeds keep their stories, whose wrong groupings are counted.
 _NEXT_CANDIDATE = 1_000_003  # added to a seed whose story has more machines
-_BY_REMAINDER = {1: draw_replacements, 7: draw_keepers, 12: draw_replacements, 18: draw_busy_disk}  # of 23
+_BY_REMAINDER = {  # of 23
+    1: draw_replacements,
+    4: draw_queue,
+    7: draw_keepers,
+    12: draw_replacements,
+    15: draw_queue,
+    18: draw_busy_disk,
+}
 
 Step = tuple[str, Data]
 
 
 class _Drawing:
     def __init__(self, seed: int) -> None:
-        # This search has programs of its own (`chunk_spans.py`), and cannot play the simulator's.
+        # This search has programs of its own (`runs.py`), and cannot play the simulator's.
         candidates = (simulator.draw(base, with_programs=False) for base in count(seed, _NEXT_CANDIDATE))
         self._base = next(story for story in candidates if len(story["peers"]) <= _MAX_MACHINES)
         self._random = Random(seed)

@@ -29,7 +29,8 @@ from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.going_back import EarlierModels
 from tests.search.hosts import HostOracle
 from tests.search.oracle import Oracle
-from tests.search.replacements import ReplacementOracle, ReplacementSteps
+from tests.search.queues import QueueOracle, QueueSteps
+from tests.search.replacements import ReplacementOracle
 from tests.search.reserves import LastCheckpoints
 from tests.search.seeding import seeded
 from tests.search.series import SeriesOracle
@@ -121,6 +122,8 @@ class Play(logging.Handler):
             return CommitOracle
         if "save_series" in words:
             return SeriesOracle
+        if "send" in words:
+            return QueueOracle
         if "record" in words:
             return ReplacementOracle
         if any(isinstance(host, ImportedMachine) for host in self._machines.values()):
@@ -146,7 +149,7 @@ class Play(logging.Handler):
                 if machine.name not in latecomers:
                     await peers.start(machine.run)
             peers.start_soon(self._read)
-            steps = ReplacementSteps(self._machines, self._bucket, self._disks, self.history, peers)
+            steps = QueueSteps(self._machines, self._bucket, self._disks, self.history, peers)
             async with trio.open_nursery() as users:
                 for word, keys in sorted(script, key=lambda step: step[1]["at"]):
                     await trio.sleep_until(max(keys["at"], trio.current_time() + 0.001))

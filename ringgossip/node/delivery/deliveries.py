@@ -36,6 +36,7 @@ from ringgossip.events import (
 from ringgossip.folders.delivery.links import kinds_of_copies
 from ringgossip.folders.mirror.resuming import partial_steps
 from ringgossip.identity.certificate import allows_kind, rights_text
+from ringgossip.kind_names import is_named_kind
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.delivery.doubles import Doubles
@@ -72,7 +73,7 @@ class Deliveries:
         self._engine = engine
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
-        self.inboxes: dict[str, QueueInbox] = {}  # by kind, from its first batch on
+        self.inboxes: dict[str, QueueInbox] = {}  # by kind
         self._stale = trio.Event()
         self._is_all_stale = True
         self._retired = Worklist[ArtifactKey]()
@@ -160,8 +161,8 @@ class Deliveries:
         # The members of a storage group read our replicas in place, perhaps under other accounts.
         private = () if config.storage_group is not None else kinds_of_copies(config.deliver)
         self._engine.store.keep_private(private)
-        for kind in self._engine.core.query.queues.kinds():
-            self._wake_inbox(kind)
+        for kind in filter(is_named_kind, {rule.kind for rule in config.deliver}):
+            self._wake_inbox(kind)  # Before its first batch, so that it notes when it began.
         for found in self._not_permitted():
             log.warning("%s", found.message)
         self._is_all_stale = True

@@ -52,6 +52,7 @@ _POLL: Final = 0.5  # seconds between checks of the receipts
 _FLUSH_POLL: Final = 0.05
 _POLL_PER_BATCH: Final = 0.0002  # Each check visits all batches.
 _REUSE_SECONDS: Final = 1.0  # If a new batch takes a slot in this time, the old one needs no tombstone.
+_LOST_SECONDS: Final = 60.0  # for a holder of a batch to make itself known
 _RETRY: Final = 5.0
 _WRITTEN: Final = inotify.MODIFY | inotify.CLOSE_WRITE | inotify.CREATE
 
@@ -61,9 +62,10 @@ class _Batch:
     """A listed batch of ours."""
 
     record: Record
-    items: list[Item]  # empty if we have no copy, as after a lost data folder
+    items: list[Item]  # empty if we have no copy, as after a lost data folder. Its files are sent again.
     deleted: int = 0  # the bit set of the items that are done, and whose files are dealt with
     free_since: float = math.inf  # when that became true of all
+    lost_since: float = math.inf  # since when no inbox has it, and none that counts is absent
 
 
 class Outbox:
@@ -243,6 +245,7 @@ class Outbox:
         """Delete the files that are done, and end the batches that have no other."""
         queues, now = self._query.queues, trio.current_time()
         inboxes = queues.inboxes(self.share.kind, now)
+        are_all_here = all(self._query.is_living(inbox, now) for inbox in inboxes)
         due: dict[int, int] = {}
         for slot, batch in list(self._batches.items()):
             record = batch.record = self._current(batch.record)
@@ -253,9 +256,11 @@ class Outbox:
                 continue
             else:
                 done = queues.done(record, inboxes)
+            is_lost = not batch.items and are_all_here and self._query.is_lost(record)
+            batch.lost_since = min(batch.lost_since, now) if is_lost else math.inf
             if done & ~batch.deleted:
                 due[slot] = done & ~batch.deleted
-            elif now >= batch.free_since + _REUSE_SECONDS:
+            elif now >= min(batch.free_since + _REUSE_SECONDS, batch.lost_since + _LOST_SECONDS):
                 self._end(record)
         if due:
             await self._thread.call(partial(self._delete, due))

@@ -10,7 +10,7 @@ TRAINER = {"deliver": [INBOX]}
 
 
 def folder(machine: Machine) -> Path:
-    return machine.work / "rollouts"
+    return (machine.work if machine.settings.get("share") else machine.inbox) / "rollouts"
 
 
 def put(worker: Machine, name: str, text: str = "") -> None:

@@ -4,7 +4,6 @@ import os
 import shutil
 import sqlite3
 from contextlib import closing
-from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -262,42 +261,6 @@ async def test_names_are_used_again(start, w, t):
         await trio.sleep(0.5)
         take(t)
     assert t.peer._engine.core.query.catalog_size() < 30
-
-
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 41))]
-)
-def test_each_item_is_taken_once_through_random_kills(tmp_path, seed):
-    @on(v=WORKER, w=WORKER, t=TRAINER, e=TRAINER)
-    async def story(start, v, w, t, e):
-        random = Random(seed)
-        written, taken = [], {t: [], e: []}
-        for worker in (v, w):
-            folder(worker).mkdir()
-        await trio.sleep(SOON)
-        for _ in range(120):
-            worker, trainer = random.choice((v, w)), random.choice((t, e))
-            for _ in range(random.choice((0, 1, 1, 5, 70))):
-                written.append(f"{len(written)}")
-                free = {f"r{number}" for number in range(3)}.difference(paths(worker))
-                put(worker, min(free, default=f"step/{written[-1]}"), written[-1])
-            if random.random() < 0.7 and (some := [path for path in paths(trainer) if random.random() < 0.8]):
-                taken[trainer] += take(trainer, *some)
-            if random.random() < 0.2:
-                machine = random.choice((v, w, t, e))
-                await (machine.stop(cleanly=random.random() < 0.2) if machine.peer else start(machine))
-            await trio.sleep(random.choice((0, 0.01, 0.1, 1, 3)))
-        for machine in (v, w, t, e):
-            if machine.peer is None:
-                await start(machine)
-        for _ in range(20):
-            await trio.sleep(3)
-            for trainer in (t, e):
-                taken[trainer] += take(trainer)
-        assert sorted(taken[t]) == sorted(taken[e]) == sorted(written)
-        assert paths(v) == paths(w) == listed(t) == []
-
-    story(tmp_path)
 
 
 @on(t=TRAINER, **{f"w{number}": WORKER for number in range(8)})
