@@ -9,7 +9,7 @@ from tests.search.playing import Play
 from tests.search.queues import draw_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
-GATE = (11, 12)  # a batch that is lost; an inbox that stops before its first batch
+GATE = (11, 12, 30)  # records that return late; an inbox that stops before its first batch; items sent again
 
 
 @pytest.mark.parametrize(

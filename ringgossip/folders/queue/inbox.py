@@ -85,7 +85,7 @@ class InboxItems:
         self.changed: dict[Opened, None] = {}  # for the driver to store
         self.waiting: dict[tuple[str, str], dict[Entry, Opened]] = {}  # by folder and path
         self._pending: dict[Opened, None] = {}
-        self._first: dict[bytes, Entry] = {}  # by item id
+        self._alike: dict[bytes, list[Entry]] = {}  # by item id; several if the item was sent again
         self._last_number: dict[str, int] = {}  # by author
         self._seen_at: dict[bytes, float] = {}  # of the batches that are not opened
         for batch in stored:
@@ -94,7 +94,7 @@ class InboxItems:
     def _add(self, batch: Opened) -> None:
         self.batches[batch.id] = batch
         for entry in batch.entries:
-            self._first.setdefault(entry.id, entry)
+            self._alike.setdefault(entry.id, []).append(entry)
             if entry.state is State.WAITING:
                 self.waiting.setdefault((entry.folder, entry.path), {})[entry] = batch
         if not batch.ended_at:
@@ -142,8 +142,9 @@ class InboxItems:
         self.changed.pop(batch, None)
         for entry in batch.entries:
             self._leave_path(entry)
-            if self._first.get(entry.id) is entry:
-                del self._first[entry.id]
+            self._alike[entry.id].remove(entry)
+            if not self._alike[entry.id]:
+                del self._alike[entry.id]
 
     # --- items ------------------------------------------------------------------------------------
 
@@ -163,13 +164,10 @@ class InboxItems:
                         yield placement
 
     def _follows_original(self, placement: Placement) -> bool:
-        """If an item repeats an earlier one, give it that one's path and state, and return True."""
+        """If an item was delivered from another batch, give it that path and state, and return True."""
         entry = placement.entry
-        original = self._first.setdefault(entry.id, entry)
-        if original is entry:
-            return False
-        if original.state <= State.PLACING:  # Its batch may be lost with its author, so this goes first.
-            self._first[entry.id] = entry
+        original = next((other for other in self._alike[entry.id] if other.state > State.PLACING), None)
+        if original is None:
             return False
         entry.folder = original.folder
         entry.path = original.path

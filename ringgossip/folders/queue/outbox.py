@@ -98,6 +98,12 @@ class OutboxFiles:
         """Return the files that are yet to be packed."""
         return [*self._finished, *self._unfinished]
 
+    def oldest_change(self) -> float:
+        """Return the earliest mtime of a file that is not done, in Unix seconds."""
+        waiting = [*self._finished.values(), *(file.signature for file in self._unfinished.values())]
+        times = [*(file.mtime for file in waiting), *(item.modified_ns for item in self._packed.values())]
+        return min(times, default=math.inf) / 1e9
+
     # --- batches ----------------------------------------------------------------------------------
 
     def next_batch(self, open_batches: int, now: float) -> dict[str, Signature]:

@@ -52,7 +52,6 @@ class QueueInbox:
         self._queues = self._query.queues
         self._commands = commands
         self._thread = engine.pools.for_folder()[0]
-        self._started_at = self._query.wall(engine.started_at)
         self._wake = trio.Event()
         self._items = InboxItems(())
         self._folders: dict[str, InboxFolder] = {}
@@ -78,6 +77,7 @@ class QueueInbox:
 
     async def run(self) -> None:
         """Deliver until cancelled."""
+        self._started_at = self._query.wall(trio.current_time())
         while not self._query.knows_own_records(trio.current_time()):
             await trio.sleep(_POLL)
         while True:

@@ -62,7 +62,7 @@ class _Batch:
     """A listed batch of ours."""
 
     record: Record
-    items: list[Item]  # empty if we have no copy, as after a lost data folder. Its files are sent again.
+    items: list[Item]  # empty if we have no copy, as after a lost data folder
     deleted: int = 0  # the bit set of the items that are done, and whose files are dealt with
     free_since: float = math.inf  # when that became true of all
     lost_since: float = math.inf  # since when no inbox has it, and none that counts is absent
@@ -130,8 +130,9 @@ class Outbox:
     async def _step(self) -> None:
         await self._scan()
         if trio.current_time() >= self._check_at:
-            await self._delete_done()
             listed = self._query.queues.batches(self.share.kind)
+            await self._follow_catalog(listed)
+            await self._delete_done()
             self._files.authors = len({batch.origin for batch in listed})
             self._check_at = trio.current_time() + _POLL + _POLL_PER_BATCH * len(listed)
         if files := self._files.next_batch(len(self._batches), trio.current_time()):
@@ -149,10 +150,25 @@ class Outbox:
         for record in sorted(ours, key=number_of):
             self._number = max(self._number, number_of(record))
             if not record.withdrawn:
-                items = await self._thread.call(partial(self._items_in, record))
-                self._batches[slot_of(record)] = _Batch(record, items)
-                self._files.restore(items)
+                await self._adopt(record)
         self._is_restored = True
+
+    async def _adopt(self, batch: Record) -> None:
+        items = await self._thread.call(partial(self._items_in, batch))
+        self._batches[slot_of(batch)] = _Batch(batch, items)
+        self._files.restore(items)
+
+    async def _follow_catalog(self, listed: list[Record]) -> None:
+        """Make our batches those of the catalog. The records of a lost data folder may come back late."""
+        for slot, batch in list(self._batches.items()):
+            newest = self._query.record(batch.record.key) or batch.record
+            if newest.root == batch.record.root:  # A pin or a tombstone keeps the root.
+                batch.record = newest
+            else:
+                self._forget(slot)
+        for record in listed:
+            if record.origin == self._engine.core.name and slot_of(record) not in self._batches:
+                await self._adopt(record)
 
     def _items_in(self, batch: Record) -> list[Item]:
         with suppress(OSError, ArtifactRefused):
@@ -245,10 +261,10 @@ class Outbox:
         """Delete the files that are done, and end the batches that have no other."""
         queues, now = self._query.queues, trio.current_time()
         inboxes = queues.inboxes(self.share.kind, now)
-        are_all_here = all(self._query.is_living(inbox, now) for inbox in inboxes)
+        without_copy = []
         due: dict[int, int] = {}
         for slot, batch in list(self._batches.items()):
-            record = batch.record = self._current(batch.record)
+            record = batch.record
             if queues.was_ended_by_an_inbox(record):
                 done = all_items(record)
             elif self._query.unlisted(record):  # It is done, or the user has withdrawn it.
@@ -256,21 +272,33 @@ class Outbox:
                 continue
             else:
                 done = queues.done(record, inboxes)
-            is_lost = not batch.items and are_all_here and self._query.is_lost(record)
-            batch.lost_since = min(batch.lost_since, now) if is_lost else math.inf
-            if done & ~batch.deleted:
+            if not batch.items:
+                without_copy.append((batch, done == all_items(record)))
+            elif done & ~batch.deleted:
                 due[slot] = done & ~batch.deleted
-            elif now >= min(batch.free_since + _REUSE_SECONDS, batch.lost_since + _LOST_SECONDS):
+            elif now >= batch.free_since + _REUSE_SECONDS:
                 self._end(record)
+        if without_copy and self._tree.sweeps_done:
+            self._end_without_copy(without_copy, inboxes, now)
         if due:
             await self._thread.call(partial(self._delete, due))
         for batch in map(self._batches.__getitem__, due):
             if batch.deleted == all_items(batch.record):
                 batch.free_since = now
 
-    def _current(self, batch: Record) -> Record:
-        """Return the newest record of a batch's slot. A pin or a tombstone keeps the root."""
-        return self._query.record(batch.key) or batch
+    def _end_without_copy(self, batches: list[tuple[_Batch, bool]], inboxes: list[str], now: float) -> None:
+        """End batches whose items we do not know, if they are lost or done, which each pair says.
+
+        Their files were sent again. An inbox may forget a batch that we end, so those must be done first.
+        """
+        oldest = self._files.oldest_change()
+        are_all_here = all(self._query.is_living(inbox, now) for inbox in inboxes)
+        for batch, is_done in batches:
+            is_lost = are_all_here and self._query.is_lost(batch.record)
+            batch.lost_since = min(batch.lost_since, now) if is_lost else math.inf
+            is_resent = oldest > batch.record.attrs.published_at / 1000
+            if is_resent and (is_done or now >= batch.lost_since + _LOST_SECONDS):
+                self._end(batch.record)
 
     def _end(self, batch: Record) -> None:
         core, now = self._engine.core, trio.current_time()

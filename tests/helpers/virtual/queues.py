@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.virtual_time import touch
 
 INBOX = {"kind": "rollouts", "once": True, "by_node": True}
 WORKER = {"share": [{"kind": "rollouts", "outbox": True}]}
@@ -19,6 +20,7 @@ def put(worker: Machine, name: str, text: str = "") -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name("new.tmp")
     temporary.write_text(text or name, errors="surrogateescape")
+    touch(temporary)
     temporary.rename(path)
 
 
