@@ -152,14 +152,14 @@ def token_text(file: Path) -> str:
     """Return the contents of a token's file. Raises `UsageError`."""
     try:
         with file.open("rb") as opened:
-            return opened.read(_MAX_FILE_BYTES).decode("ascii", errors="replace")
+            return opened.read(_MAX_FILE_BYTES).decode("utf-8-sig", errors="replace")
     except OSError as error:
         raise UsageError(f"{file} cannot be read ({error.strerror}): it must hold a token") from None
 
 
 def read_token(text: str) -> Token:
     """Parse a token. Raises `UsageError`, whose message never quotes the token."""
-    text = "".join(text.split())
+    text = "".join(text.split()).strip("\"'")  # Windows' `echo` keeps the quotes.
     if not text:
         raise UsageError(f"there is no token: {_COPY_ADVICE}")
     if not text.startswith(_PREFIX):

@@ -343,3 +343,9 @@ def test_every_pair_of_members_shares_a_key_across_key_rotation(
             assert ours.keys_with(theirs.certificate).text() == theirs.keys_with(ours.certificate).text()
     secret = members[0].gossip_keys.used
     assert not any(member.keys_with(members[0].certificate).get(secret) for member in members[1:])
+
+
+def test_token_file_may_have_a_byte_order_mark_and_quotes(cluster, tmp_path: Path) -> None:
+    text = make_token(cluster.folder, seeds=("a:1",)).text()
+    (tmp_path / "token").write_text(f'"{text}"\r\n', encoding="utf-8-sig")
+    assert read_token(tokens.token_text(tmp_path / "token")).text() == text
