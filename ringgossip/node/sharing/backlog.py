@@ -38,6 +38,7 @@ from ringgossip.storage.snapshots.helper import is_large
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 FIRST_PASSES = 3  # Most large databases that are read for the first time at once.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
+_ORDERED_BATCH = 256  # The same where no new file may overtake them. Fewer commits write fewer pages.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 _BATCH_BYTES = 1 << 20  # of old games. A file that changes while its batch is read has to wait for it.
 _MAX_PAUSE = 5.0  # seconds after a batch of old games
@@ -67,7 +68,7 @@ class PublishBacklog:
         self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
         self._first_passes = _Queue(nursery, publish, FIRST_PASSES, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
-        self._ordered = _OrderedQueue(nursery, publish, _MAX_PUBLICATIONS, _TINY_BATCH)
+        self._ordered = _OrderedQueue(nursery, publish, _MAX_PUBLICATIONS, _ORDERED_BATCH)
         self._old_usual = _Queue(nursery, publish, FIRST_PASSES, 1)
         self._old_tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
         self._old_games = _OldGames(nursery, publish, is_far_ahead)

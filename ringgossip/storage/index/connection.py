@@ -37,6 +37,9 @@ T = TypeVar("T")
 _APPLICATION: Final = 0x52474F53  # SQLite application_id; distinguishes the index from a user's database
 _EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
 _QUEUE: Final = 4096
+# A version has rows in seven B-trees that are keyed by hashes, and its commit rewrites a page of each.
+_PAGE_BYTES: Final = 1024
+_CHECKPOINT_BYTES: Final = 8 << 20
 _COMMIT_DELAY: Final = 0.05  # commit delay for writes that no caller waits for
 _SLOW_COMMIT: Final = 0.02  # seconds
 _READ_PAUSE_SHARE: Final = 0.25  # of a slow commit's duration
@@ -370,10 +373,13 @@ def _configure(connection: sqlite3.Connection) -> None:
     connection.execute("PRAGMA secure_delete=OFF")
     connection.execute("PRAGMA cache_size=-8192")
     connection.execute("PRAGMA journal_size_limit=67108864")
+    [page_bytes] = connection.execute("PRAGMA page_size").fetchone()
+    connection.execute(f"PRAGMA wal_autocheckpoint={_CHECKPOINT_BYTES // page_bytes}")
 
 
 def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
     connection.execute(_EXCLUSIVE)
+    connection.execute(f"PRAGMA page_size={_PAGE_BYTES}")  # An existing index keeps its own.
     newborn = not connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
     if newborn:
         # Set before WAL mode, so that the main file identifies itself even in a copy of a live data folder.
