@@ -5,6 +5,7 @@ from typing import Protocol
 from ringgossip.config import DeliverRule
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.folders.delivery.dirty_slots import DirtySlots
 from ringgossip.protocol.catalog.delivered import DeliveredPath, Entries
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.peer.queries import Queries
@@ -15,6 +16,7 @@ class FolderInterface(Protocol):
 
     query: Queries
     entries: Entries
+    dirty: DirtySlots
     began: dict[str, float]
     notes: dict[str, str]
     may_have_older: dict[Slot, None]

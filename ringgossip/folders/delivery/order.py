@@ -43,7 +43,7 @@ class _Line:
 
     due: dict[Slot, Record] = field(default_factory=dict)
     by_turn: list[tuple[_Turn, Slot]] = field(default_factory=list)  # a heap of `due`, and of outdated items
-    waiting: list[tuple[_Turn, Slot]] = field(default_factory=list)  # a heap of those that are on this node
+    waiting: set[Slot] = field(default_factory=set)  # those that are on this node, and were held back
     stuck_since: float = math.inf
 
 
@@ -76,7 +76,7 @@ class DeliveryOrder:
             return WhenMissing.LATER
         if self._is_next(line, _turn_of(record), now):
             return None
-        heappush(line.waiting, (_turn_of(record), slot))
+        line.waiting.add(slot)
         return WhenMissing.HELD
 
     def decided(self, slot: Slot, now: float) -> None:
@@ -85,13 +85,14 @@ class DeliveryOrder:
             line = self._lines.get((record.kind, record.origin))
             if line is not None and self._query.is_readable_here(record):
                 line.due.pop(slot, None)
+                line.waiting.discard(slot)
                 self._release(line, now)
 
     def check_all(self, now: float) -> None:
         """Schedule the files whose predecessors have ended, or are stuck."""
         for author, line in list(self._lines.items()):
             self._release(line, now)
-            if not line.due and not line.waiting:
+            if not line.due:
                 del self._lines[author]
 
     def _ordered_versions(self, slot: Slot) -> list[Record]:
@@ -113,9 +114,23 @@ class DeliveryOrder:
         return now < self._comparing_since + _COMPARISON_SECONDS
 
     def _release(self, line: _Line, now: float) -> None:
-        if line.waiting and self._is_next(line, line.waiting[0][0], now):
-            for _ in range(min(_RELEASED, len(line.waiting))):
-                self._folder.schedule(heappop(line.waiting)[1])
+        """Schedule the waiting files at the head of the line. Any other would only be held back again."""
+        released: list[tuple[_Turn, Slot]] = []
+        while line.waiting and line.by_turn and len(released) < _RELEASED:
+            turn, slot = line.by_turn[0]
+            record = line.due.get(slot)
+            if record is None or _turn_of(record) != turn:
+                heappop(line.by_turn)
+            elif slot in line.waiting:
+                line.waiting.remove(slot)
+                released.append(heappop(line.by_turn))
+            elif released or slot in self._folder.dirty or self._holds_up(line, slot, record, now):
+                break
+            else:
+                del line.due[slot]
+        for turn, slot in released:
+            heappush(line.by_turn, (turn, slot))
+            self._folder.schedule(slot)
 
     def _is_next(self, line: _Line, turn: _Turn, now: float) -> bool:
         """Return whether no file is due before this turn. Drop those from the line that no longer are."""
@@ -126,6 +141,9 @@ class DeliveryOrder:
                 if self._holds_up(line, slot, record, now):
                     return False
                 del line.due[slot]
+                if slot in line.waiting:
+                    line.waiting.remove(slot)
+                    self._folder.schedule(slot)
             heappop(line.by_turn)
         return True
 
