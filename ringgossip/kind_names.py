@@ -1,8 +1,9 @@
 """The kinds that users name themselves.
 
-A user sends a data set with `--share dataset=./data`. Such a named kind behaves like `files`. `KINDS[name]`
-describes it, but it is not among the keys of `KINDS`. So two peers in one process may use different names,
-and each keeps its own list (`PeerConfig.named_kinds`).
+A user sends a data set with `--share dataset=./data`. Such a named kind is stored and sent like `files`,
+except where code asks `is_named_kind`. `KINDS[name]` describes it, but it is not among the keys of `KINDS`.
+So two peers in one process may use different names, and each keeps its own list
+(`PeerConfig.named_kinds`).
 """
 
 from collections.abc import Iterable
@@ -20,7 +21,7 @@ def all_kinds(named: Iterable[str] = ()) -> tuple[str, ...]:
 
 
 def is_named_kind(name: str) -> bool:
-    """Return whether a kind is neither built in nor registered, and so behaves like `files`."""
+    """Return whether a kind is neither built in nor registered, and so is a name of the user's own."""
     return name not in KINDS
 
 

@@ -35,7 +35,7 @@ from ringgossip._base.replacing import replacing
 from ringgossip.client import Client
 from ringgossip.content.chunks import Readable, hash_stream
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.metadata import require_artifact_name
+from ringgossip.content.names import require_artifact_name
 from ringgossip.embedded.loops import in_thread
 from ringgossip.embedded.peer import BackgroundPeer, Peer
 from ringgossip.errors import OperationFailed, TimedOut, UsageError

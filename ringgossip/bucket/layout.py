@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, unpack_record
+from ringgossip.content.stored_names import name_in_bucket, path_in_bucket
 from ringgossip.errors import PeerMisbehaved
 
 FILES, RECORDS, ORDERS, MEMBERS, SCRIPT = "files", "records", "orders", "members", "restore.py"
@@ -119,7 +120,8 @@ def parse_mark(key: str) -> tuple[bytes, int] | None:
 
 
 def _version(key: ArtifactKey, sequence: int, root: bytes) -> str:
-    return f"{key.text.removesuffix('/')}@{sequence:016}/{short(root)}"
+    name = name_in_bucket(key.name.removesuffix("/"))
+    return f"{key.kind}/{key.origin}/{name}@{sequence:016}/{short(root)}"
 
 
 def version_folder(key: ArtifactKey, version: Record | RecordObject) -> str:
@@ -140,7 +142,8 @@ def artifact_of(key: str) -> ArtifactKey | None:
 
 def file_key(record: Record, path: str = "") -> str:
     """Return the key of a version's plain file, or of the file `path` of a folder."""
-    return f"{files_of(record)}/{path or record.name.rpartition('/')[2]}"
+    file = path_in_bucket(path) or name_in_bucket(record.name.rpartition("/")[2])
+    return f"{files_of(record)}/{file}"
 
 
 def patch_key(key: ArtifactKey, patch: RecordObject) -> str:

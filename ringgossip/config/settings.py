@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.model import block, key, leaves, list_of, map_of, section
 from ringgossip.config.proxy import Proxy
@@ -184,6 +185,11 @@ class ShareFolder:
         return not (self.mirror or self.as_ or self.after or self.dedupe or KINDS[self.kind].has_games)
 
     @property
+    def sends_tree(self) -> bool:
+        """Whether symlinks and empty folders travel as what they are."""
+        return is_named_kind(self.kind) and not (self.after or self.commits)
+
+    @property
     def keeps_order(self) -> bool:
         """Whether finished files are signed in the order in which they were finished."""
         return is_named_kind(self.kind) and not (self.mirror or self.as_)
@@ -313,8 +319,17 @@ class DeliverRule:
         """Whether each author has a subfolder."""
         return KINDS[self.kind].has_games if self.by_node is None else self.by_node
 
+    @property
+    def separates_workers(self) -> bool:
+        """Whether a worker's file goes to its subfolder if another worker's has its path."""
+        return self.by_node is None and not self.dedupe and (self.kind == "npz" or is_named_kind(self.kind))
+
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
+        if folder := marked_folder(name):
+            if self.once:
+                return False  # An inbox's program may take a folder for a finished item.
+            name = folder
         return kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
 
     def excludes(self, kind: str, name: str) -> bool:

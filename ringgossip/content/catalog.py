@@ -63,7 +63,7 @@ from ringgossip.content.roots import RootIndex
 from ringgossip.content.sets import JOINED, JSONL_GAMES, NDJSON_GAMES, Sets, folders_of, kind_of
 from ringgossip.content.steps import Steps
 from ringgossip.identity import PeerId
-from ringgossip.identity.certificate import allows
+from ringgossip.identity.certificate import allows, allows_kind
 from ringgossip.kinds import KINDS
 
 _MAX_SHARED_SEQUENCE: Final = 2**32
@@ -335,6 +335,11 @@ class Catalog:
             return newest
         others = (other for other in self.named(newest.kind, newest.name) if other.origin != newest.origin)
         return next((other for other in others if other.attrs.cutoff and not other.attrs.newest), newest)
+
+    def is_by_worker(self, record: Record) -> bool:
+        """Return whether a version's author may not publish models."""
+        signer = self.certificate(record.signer)
+        return signer is not None and not allows_kind(signer.may, "models")
 
     def is_in_history(self, record: Record, newest: Record) -> bool:
         """Return whether holders may keep a version in their trash, given its artifact's newest record."""

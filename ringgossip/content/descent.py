@@ -15,7 +15,8 @@ other half of the rules that delete: how many copies must exist elsewhere before
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from ringgossip.content.record import EPOCH, Record
+from ringgossip.content.record import EPOCH, FILE_EPOCH, Record
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 
 ROWS: Final = "rows_estimate"  # the metadata key for the largest table of a database without games
@@ -182,6 +183,16 @@ def has_deleted_games_of(sequence: int, earlier: Record, later: Record) -> bool:
 
 
 # --- what follows from the answer -----------------------------------------------------------------
+
+
+def is_overwritten(earlier: Record, later: Record) -> bool:
+    """Return whether `earlier` belongs in the history, because `later` is no later state of the same file.
+
+    A database always is one, and so is every version of the kind `files`.
+    """
+    if not KINDS[earlier.kind].live:
+        return True
+    return is_named_kind(earlier.kind) and earlier.metadata.get(FILE_EPOCH) != later.metadata.get(FILE_EPOCH)
 
 
 def epoch_start(record: Record) -> int:

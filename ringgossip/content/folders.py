@@ -15,8 +15,8 @@ file data. A receiver requests the end of the stream first.
 A reader that skips some files needs only the chunks of the others, and keeps a *thin copy*. A chunk may
 cover the ends of two files, so each file that it lacks is a sparse file under a hidden name.
 
-A received listing is untrusted. It is rejected unless every path stays inside the folder, is unique on
-case-insensitive file systems, and passes through no symlink. A symlink target may only go up and then down
+A received listing is untrusted. It is rejected unless every path stays inside the folder, is unique,
+and passes through no symlink. A symlink target may only go up and then down
 (`../../shards/a`), which keeps it inside the folder whatever other symlinks exist.
 """
 
@@ -30,13 +30,11 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from ringgossip._base.bit_set import bits_of
-from ringgossip.content.metadata import fold_name
+from ringgossip.content.names import fold_name, path_problem
 from ringgossip.errors import ArtifactRefused
 
 MAX_FILES: Final = 100_000
-MAX_DEPTH: Final = 32
 MAX_PATH_BYTES: Final = 1024
-MAX_PART_BYTES: Final = 255  # per path component, the usual file system limit
 MAX_LISTING_BYTES: Final = 32 * 2**20
 BLOCK_BYTES: Final = 4096  # the usual unit in which file systems allocate
 DISK_BYTES: Final = "disk_bytes"  # the metadata key of a folder whose copy takes much more than its size
@@ -45,7 +43,6 @@ GAP_PREFIX: Final = ".ringgossip-skipped-"  # followed by the number of an entry
 
 _MARK: Final = b"RGfolder"
 TRAILER_BYTES: Final = 8 + len(_MARK)
-_CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 class Entry(NamedTuple):
@@ -262,47 +259,39 @@ def _check(entries: tuple[Entry, ...]) -> None:
         raise ArtifactRefused("there is no file in it")
     known: dict[str, str] = {}
     for entry in entries:
-        problem = _path_problem(entry.path) or (_target_problem(entry) if entry.target else None)
+        problem = path_problem(entry.path, MAX_PATH_BYTES)
+        if problem is None and entry.target:
+            problem = _target_problem(entry)
         if problem is not None:
             raise ArtifactRefused(f"{entry.path[:200]!r} {problem}")
-        folded = fold_name(entry.path)
-        if folded in known:
-            raise ArtifactRefused(
-                f"{entry.path!r} and {known[folded]!r} are one file on disks that ignore case"
-            )
-        known[folded] = entry.path
+        if entry.path in known:
+            raise ArtifactRefused(f"{entry.path!r} is listed twice")
+        known[entry.path] = entry.path
+    if (conflict := _conflict(entries, known, str)) is not None:
+        raise ArtifactRefused(f"{conflict[0]!r} conflicts with the entry {conflict[1]!r}")
+
+
+def case_twins(listing: Listing) -> tuple[str, str] | None:
+    """Return two entries that collide on a disk that ignores case, if there are any."""
+    known: dict[str, str] = {}
+    for entry in listing.entries:
+        if (other := known.setdefault(fold_name(entry.path), entry.path)) != entry.path:
+            return other, entry.path
+    return _conflict(listing.entries, known, fold_name)
+
+
+def _conflict(
+    entries: tuple[Entry, ...], known: dict[str, str], key_of: Callable[[str], str]
+) -> tuple[str, str] | None:
+    """Return an entry that is below another one, with that one. `known` has all their paths by `key_of`."""
     clear: set[str] = set()  # parent folders known not to collide with a file or symlink
     for entry in entries:
         above = entry.path.rpartition("/")[0]
         while above and above not in clear:
-            if (other := known.get(fold_name(above))) is not None:
-                raise ArtifactRefused(f"{entry.path!r} conflicts with the entry {other!r}")
+            if (other := known.get(key_of(above))) is not None:
+                return entry.path, other
             clear.add(above)
             above = above.rpartition("/")[0]
-
-
-def _path_problem(path: str) -> str | None:
-    """Return why `path` is not allowed in a folder, or None."""
-    if len(path) > MAX_PATH_BYTES:
-        return f"is longer than {MAX_PATH_BYTES} bytes"
-    try:
-        encoded = path.encode()
-    except UnicodeEncodeError:
-        return "is not valid UTF-8"
-    if len(encoded) > MAX_PATH_BYTES:
-        return f"is longer than {MAX_PATH_BYTES} bytes"
-    if _CONTROL.search(path):
-        return "has a control character"
-    if "\\" in path:
-        return "has a backslash"
-    parts = path.split("/")
-    if len(parts) > MAX_DEPTH:
-        return f"is more than {MAX_DEPTH} folders deep"
-    for part in parts:
-        if part in ("", ".", ".."):
-            return "is not a path below the folder"
-        if len(part) > MAX_PART_BYTES or len(part.encode()) > MAX_PART_BYTES:
-            return f"has a name of more than {MAX_PART_BYTES} bytes"
     return None
 
 
@@ -317,6 +306,6 @@ def _target_problem(link: Entry) -> str | None:
     up = next((number for number, part in enumerate(parts) if part != ".."), len(parts))
     if up > link.path.count("/"):
         return f"is a link that leads out of the folder, to {link.target[:200]!r}"
-    if up == len(parts) or _path_problem("/".join(parts[up:])) is not None:
+    if up == len(parts) or path_problem("/".join(parts[up:]), MAX_PATH_BYTES) is not None:
         return f"is a link to {link.target[:200]!r}: write its target as ../folder/file"
     return None

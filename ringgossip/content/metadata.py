@@ -1,4 +1,4 @@
-"""Validate artifact names and user-supplied metadata.
+"""Validate user-supplied metadata.
 
 Client programs import this module too, so keep its imports cheap.
 """
@@ -6,107 +6,11 @@ Client programs import this module too, so keep its imports cheap.
 import math
 import re
 from collections.abc import Mapping
-from functools import lru_cache
 from typing import Any, Final
-from unicodedata import ucd_3_2_0
 
 from ringgossip.errors import UsageError
 from ringgossip.filters import ANY_CONFIG, CONFIGS, read_configs
 
-# --- names ------------------------------------------------------------------------------------
-# The same rules apply when a name is published and when it is received.
-#
-# Names become paths in every member's store, so a name must stay inside its folder and mean the same file on
-# every file system: relative, '/'-separated and in Unicode NFC. A name that ends in '/' is a folder.
-#
-# Catalog admission uses these checks, so every peer must get the same result. Python versions ship different
-# Unicode tables; NFC is therefore checked with Unicode 3.2, which all of them include. Source: Microsoft,
-# "Naming Files, Paths, and Namespaces".
-
-MAX_NAME_BYTES: Final = 255
-MAX_COMPONENTS: Final = 8
-# A retained version is stored as `<name>@<sequence>`, and file names are limited to 255 bytes.
-MAX_COMPONENT_BYTES: Final = 255 - len("@") - len(str(2**53))
-
-_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
-_KEPT_VERSION = re.compile(r"@[0-9]+\Z")
-_WINDOWS_DEVICE = re.compile(
-    r"(?:con|prn|aux|nul|conin\$|conout\$|(?:com|lpt)[0-9¹²³])(?:\.|\Z)", re.IGNORECASE
-)
-
-
-def check_artifact_name(name: str) -> str | None:
-    """Return why `name` is not a valid artifact name, or None."""
-    # Reject very long names cheaply first: every character takes at least one byte.
-    if len(name) > MAX_NAME_BYTES:
-        return f"it is longer than {MAX_NAME_BYTES} bytes"
-    return _name_problem(name)
-
-
-@lru_cache(maxsize=4096)  # called at each step of a publication and each scan of a shared folder
-def _name_problem(name: str) -> str | None:
-    try:
-        encoded = name.encode()
-    except UnicodeEncodeError:
-        return "it is not valid UTF-8"
-    if not encoded:
-        return "it is empty"
-    if len(encoded) > MAX_NAME_BYTES:
-        return f"it is longer than {MAX_NAME_BYTES} bytes"
-    if _CONTROL.search(name):
-        return "it has a control character"
-    if "\\" in name:
-        return "it has a backslash"
-    if name.startswith("/"):
-        return "it is absolute"
-    if not name.isascii() and ucd_3_2_0.normalize("NFC", name) != name:
-        return "its accents are stored as separate characters, as some Macs do (not Unicode NFC)"
-    components = name.removesuffix("/").split("/")
-    if len(components) > MAX_COMPONENTS:
-        return f"it has more than {MAX_COMPONENTS} components"
-    for component in components:
-        problem = _component_problem(component)
-        if problem is not None:
-            return problem
-    return None
-
-
-def _component_problem(component: str) -> str | None:
-    if component in ("", ".", ".."):
-        return f"it has the component '{component}'"
-    if len(component.encode()) > MAX_COMPONENT_BYTES:
-        return f"one component is longer than {MAX_COMPONENT_BYTES} bytes"
-    if component[-1] in ". ":
-        return "a component ends in a dot or a space"
-    if _WINDOWS_DEVICE.match(component):
-        return f"{component!r} is reserved by Windows"
-    if component.casefold().startswith(".ringgossip"):
-        return "components that start with '.ringgossip' are reserved"
-    if _KEPT_VERSION.search(component):
-        return "a component that ends in '@' and digits is reserved for versions that were kept"
-    return None
-
-
-def is_folder_name(name: str) -> bool:
-    """Return whether `name` names a folder artifact."""
-    return name.endswith("/")
-
-
-def require_artifact_name(name: str) -> str:
-    """Return `name` if it is a valid artifact name, else raise `UsageError` with the reason."""
-    problem = check_artifact_name(name)
-    if problem is not None:
-        shown = name if len(name) <= 80 else name[:77] + "..."
-        raise UsageError(f"{shown!r} cannot name an artifact: {problem}; give another one with --name")
-    return name
-
-
-def fold_name(name: str) -> str:
-    """Return `name` as a case-insensitive file system compares it."""
-    return ucd_3_2_0.normalize("NFC", name.casefold())
-
-
-# --- metadata ---------------------------------------------------------------------------------
 # The author supplies any keys. `board_type`, `num_players` and `quality` have a meaning here, and so a type.
 # The config key `{board_type}_{num_players}p` is derived from the first two and never stored.
 #
@@ -116,7 +20,7 @@ Value = str | int | float
 
 MAX_METADATA_BYTES: Final = 512  # of msgpack, in a record
 _FACTS_BYTES = 48  # room for the game counts, which a database's metadata gets later
-# Boards that are read from a database are added only up to this size, at which any name still fits a record.
+# Boards that are read from a database are added only up to this size, at which most names fit a record.
 _MAX_WITH_CONFIGS = 400
 _MAX_BOARD_LENGTH = 64
 _MAX_PLAYERS = 10**9 - 1

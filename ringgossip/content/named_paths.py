@@ -6,14 +6,16 @@ released behaviour, and frozen.
 
 A symlink to a folder can travel in the same way, under any name: its content is the path, and readers make a
 relative link. That is for a folder that its author cannot send as a copy, because other machines fill it too.
+Under a name of the user's own, every symlink that stays inside its folder travels like that.
 """
 
 from posixpath import basename, dirname, join, relpath
 from typing import Final
 
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.content.pointers import IS_SYMLINK
 from ringgossip.content.record import Record, Scalar
+from ringgossip.kind_names import is_named_kind
 
 NAMED_PATH: Final = "points_to"  # the metadata key
 _ENCODED_KEY: Final = NAMED_PATH.encode()
@@ -52,7 +54,8 @@ def link_metadata(folder: str) -> dict[str, Scalar]:
 def link_text(record: Record) -> str:
     """Return what the symlink of a version contains; empty if it is none. It stays inside the folder."""
     path = named_path(record)
-    if not path or record.kind != "models" or record.is_folder or IS_SYMLINK not in record.metadata:
+    has_links = record.kind == "models" or is_named_kind(record.kind)
+    if not path or not has_links or record.is_folder or IS_SYMLINK not in record.metadata:
         return ""
     return "" if check_artifact_name(path) else relpath(f"/{path}", f"/{dirname(record.name)}")
 

@@ -41,13 +41,14 @@ from ringgossip.content.chunks import (
 from ringgossip.content.manifest import root_hash
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_node_name
-from ringgossip.kind_names import all_kinds
+from ringgossip.kind_names import all_kinds, is_named_kind
 from ringgossip.kinds import KINDS, MAX_VERSIONS, is_kind_name
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
-from ringgossip.content.metadata import MAX_METADATA_BYTES, check_artifact_name, is_folder_name
+from ringgossip.content.metadata import MAX_METADATA_BYTES
+from ringgossip.content.names import check_artifact_name, is_folder_name
 
 Scalar = str | int | float | bool | None
 
@@ -65,6 +66,7 @@ JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON 
 EPOCH: Final = JSONL_EPOCH
 FILE_EPOCH: Final = "file_epoch"  # The same for the kind `files`, whose predecessors are not kept.
 GROWING: Final = "growing"  # marks a snapshot of an unfinished file under a name of the user's own
+EXECUTABLE: Final = "executable"  # marks a file with that bit, likewise
 FROM_RULE: Final = 1
 FROM_PUBLISHER: Final = 2
 
@@ -484,6 +486,11 @@ def is_jsonl_metadata(kind: str, metadata: Mapping[str, Scalar]) -> bool:
 def is_jsonl_name(kind: str, name: str) -> bool:
     """Return whether a name announces JSON Lines."""
     return kind == "games" and name.lower().endswith((".jsonl", ".ndjson"))
+
+
+def is_executable(record: Record) -> bool:
+    """Return whether a single file was executable on its author's machine."""
+    return is_named_kind(record.kind) and record.metadata.get(EXECUTABLE) is True
 
 
 def without_epoch(metadata: Mapping[str, Scalar]) -> dict[str, Scalar]:

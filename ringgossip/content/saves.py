@@ -12,8 +12,8 @@ and the rest of the room goes to the largest files, which arrive last. Following
     partners = for each: 4 bytes of its root, its name in UTF-8, a slash
 
 The name of a file in the record's own folder is only its last component. Any other name is written whole,
-with a backslash before it and in place of each slash. No name contains one. An empty file is named like
-that too.
+with a backslash before it and in place of each slash. An empty file is named like that too. A backslash
+of the name itself is written as a zero byte.
 """
 
 import re
@@ -101,9 +101,11 @@ def _pack(own_name: str, files: Iterable[SavedFile]) -> bytes:
     packed = b""
     for name, root, size in dict.fromkeys(files):
         is_beside = dirname(name) == dirname(own_name) and not name.endswith("/") and size > 0
-        text = basename(name) if is_beside else _WHOLE_NAME + name.replace("/", _WHOLE_NAME)
+        plain = name.replace(_WHOLE_NAME, "\0")
+        text = basename(plain) if is_beside else _WHOLE_NAME + plain.replace("/", _WHOLE_NAME)
         partner = root[:_ROOT_BYTES] + text.encode() + b"/"
-        if name != own_name and len(packed) + len(partner) <= _MAX_BYTES:
+        has_room = not packed or len(packed) + len(partner) <= _MAX_BYTES  # The first one closes the ring.
+        if name != own_name and has_room:
             packed += partner
     return packed
 
@@ -120,8 +122,11 @@ def _parsed_partners(record: Record) -> Partners:
     partners = {}
     for root, encoded in _PARTNER.findall(record.attrs.partners):
         text = encoded.decode(errors="replace")
-        is_whole = text.startswith(_WHOLE_NAME)
-        partners[text[1:].replace(_WHOLE_NAME, "/") if is_whole else join(dirname(record.name), text)] = root
+        if text.startswith(_WHOLE_NAME):
+            name = text[1:].replace(_WHOLE_NAME, "/")
+        else:
+            name = join(dirname(record.name), text)
+        partners[name.replace("\0", _WHOLE_NAME)] = root
     return partners
 
 

@@ -60,6 +60,7 @@ from ringgossip.protocol.core import (
     DrainAnswered,
     Effect,
     Emit,
+    FolderMessage,
     Published,
     PublishRefused,
     Send,
@@ -158,6 +159,7 @@ class Engine:
         self._disk = DiskEffects(self, store, pools, cluster, SharedDisk(config.shared_folder, store.data))
         self.copies = CopyChecks(self, store, pools)
         self.bucket = BucketDriver(config, self, store, credentials, mailbox, self.faults)
+        self.on_folder_message: Callable[[FolderMessage], Awaitable[None]] = _ignore
         self._links: Links | None = None
         self._perform = self._table()
 
@@ -407,6 +409,7 @@ class Engine:
             PublishRefused: lambda effect: answer(effect.ticket, effect),
             SyncAnswered: self._synced,
             DrainAnswered: lambda effect: answer(effect.ticket, effect.report),
+            FolderMessage: lambda effect: self._start(self.on_folder_message, effect),
             ChangeKeys: self._change_keys,
             Emit: lambda effect: self.events.emit(effect.event),
             Stop: lambda effect: self.stop(effect.reason),
@@ -447,6 +450,10 @@ class Engine:
         """Make `run` return. `reason` is the error that stops the peer, or None for a normal stop."""
         self.stop_reason = self.stop_reason or reason
         self._stopped.set()
+
+
+async def _ignore(_message: FolderMessage) -> None:
+    """Drop a request that comes before the shared folders are set up. Its sender repeats it."""
 
 
 def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:

@@ -22,7 +22,7 @@ from ringgossip._base.paths import exists
 from ringgossip._base.text import names_text, quoted
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config import ShareFolder
-from ringgossip.content.metadata import fold_name, require_artifact_name
+from ringgossip.content.names import require_artifact_name
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
 from ringgossip.content.saves import SavedFile
@@ -537,7 +537,7 @@ def _sends_folder(share: ShareFolder, path: str) -> bool:
     return share.commits or is_one_version(share, path, has_signs=lambda: True)
 
 
-# --- name conflicts on case-insensitive filesystems -----------------------------------------------
+# --- name conflicts -------------------------------------------------------------------------------
 
 
 _CHECKS_PER_NAME = 2  # more than 1, so that ended names leave faster than new ones come
@@ -546,9 +546,8 @@ _CHECKS_PER_NAME = 2  # more than 1, so that ended names leave faster than new o
 class OwnNames:
     """Detects conflicts among the names that one peer has published or is publishing.
 
-    macOS and Windows filesystems ignore case: there `Best.pth` and `best.pth` are one file, and `A/x`
-    conflicts with a file `a`. Only publishing checks this, because admitting a record from another peer must
-    not depend on which other records exist.
+    `a/x` conflicts with a file `a`. Only publishing checks this, because admitting a record from another peer
+    must not depend on which other records exist.
     """
 
     def __init__(
@@ -561,15 +560,15 @@ class OwnNames:
         self._is_listed = is_listed
         self._is_archived = is_archived
         self._known = Worklist[tuple[str, str]]()  # the published names, in the order of their next check
-        # (kind, folded path) -> the names, published or claimed, at that path and below it
+        # (kind, path) -> the names, published or claimed, at that path and below it
         self._at: dict[tuple[str, str], dict[str, None]] = {}
         self._below: dict[tuple[str, str], dict[str, None]] = {}
         self._claimed: dict[tuple[str, str], bool] = {}  # publications in progress -> the name is known
 
     def _groups(self, kind: str, name: str) -> list[dict[str, None]]:
-        folded = fold_name(name).removesuffix("/")
-        above = [self._below.setdefault((kind, folder), {}) for folder in _folders(folded)]
-        return [self._at.setdefault((kind, folded), {}), *above]
+        path = name.removesuffix("/")
+        above = [self._below.setdefault((kind, folder), {}) for folder in _folders(path)]
+        return [self._at.setdefault((kind, path), {}), *above]
 
     def add(self, kind: str, name: str) -> None:
         """Note a name that was published. Each call also forgets a few that have long ended."""
@@ -585,8 +584,8 @@ class OwnNames:
             self._claimed[kind, name] = True
 
     def _remove(self, kind: str, name: str) -> None:
-        folded = fold_name(name).removesuffix("/")
-        for table, path in (self._at, folded), *((self._below, folder) for folder in _folders(folded)):
+        whole = name.removesuffix("/")
+        for table, path in (self._at, whole), *((self._below, folder) for folder in _folders(whole)):
             del table[kind, path][name]
             if not table[kind, path]:
                 del table[kind, path]
@@ -598,10 +597,6 @@ class OwnNames:
         Raises `OperationFailed` if a conflicting name was published or is being published.
         """
         conflicts = [other for other in self.conflicting_names(kind, name) if other not in ending]
-        if twin := next((other for other in conflicts if not _is_nested(name, other)), None):
-            raise OperationFailed(
-                f"{kind} {name} conflicts with {twin} on disks that ignore case: use another name"
-            )
         if conflicts:
             # Sidecars are withdrawn with their subject.
             conflicts = [other for other in conflicts if not other.endswith(BUNDLE_SUFFIX)] or conflicts
@@ -623,22 +618,14 @@ class OwnNames:
                 self._remove(kind, name)
 
     def conflicting_names(self, kind: str, name: str) -> Iterator[str]:
-        """Yield all conflicting names. One that has ended counts only where case makes the difference."""
-        folded = fold_name(name).removesuffix("/")  # a folder conflicts with a file of the same name
-        groups = [self._at.get((kind, path), ()) for path in (folded, *_folders(folded))]
-        for other in chain(*groups, self._below.get((kind, folded), ())):
-            if other != name and (
-                not _is_nested(name, other) or (kind, other) in self._claimed or self._is_listed(kind, other)
-            ):
+        """Yield the conflicting names that are listed or being published."""
+        path = name.removesuffix("/")  # a folder conflicts with a file of the same name
+        groups = [self._at.get((kind, above), ()) for above in (path, *_folders(path))]
+        for other in chain(*groups, self._below.get((kind, path), ())):
+            if other != name and ((kind, other) in self._claimed or self._is_listed(kind, other)):
                 yield other
 
 
-def _is_nested(one: str, other: str) -> bool:
-    """Return whether two paths are the same, or one is below the other."""
-    first, second = sorted((f"{one.rstrip('/')}/", f"{other.rstrip('/')}/"), key=len)
-    return second.startswith(first)
-
-
-def _folders(folded: str) -> list[str]:
-    parts = folded.split("/")
+def _folders(path: str) -> list[str]:
+    parts = path.split("/")
     return ["/".join(parts[:end]) for end in range(1, len(parts))]

@@ -80,7 +80,7 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.jobs import Job
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.strategies import NEVER as NEVER
-from ringgossip.wire.messages import Message
+from ringgossip.wire.messages import FolderListed, FolderWanted, Message
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
@@ -501,6 +501,14 @@ class Emit:
 
 
 @frozen
+class FolderMessage:
+    """Handle a message about shared folders, which only the driver knows: see `node/author_folders.py`."""
+
+    sender: PeerId
+    message: FolderWanted | FolderListed
+
+
+@frozen
 class Stop:
     """Stop this peer because it cannot continue; `reason` is a one-line message for the user."""
 
@@ -545,6 +553,7 @@ Effect = (
     | SyncAnswered
     | DrainAnswered
     | Answered
+    | FolderMessage
     | Emit
     | Stop
 )

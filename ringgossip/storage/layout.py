@@ -20,6 +20,7 @@ from ringgossip._base.paths import exists, is_dir
 from ringgossip._base.processes import close_in_children
 from ringgossip.config.settings import DiskRules
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.stored_names import in_data_folder
 from ringgossip.errors import StoreError
 from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.storage.files.disk import (
@@ -31,6 +32,7 @@ from ringgossip.storage.files.disk import (
     sync_folder,
 )
 from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.files.letter_case import is_spelled_differently
 from ringgossip.storage.index.connection import is_index
 
 # --- paths ------------------------------------------------------------------------------------
@@ -40,6 +42,7 @@ from ringgossip.storage.index.connection import is_index
 #     <data>/stopped              why the last peer stopped on its own; human-readable
 #     <data>/index.db             records, holdings and manifests
 #     <data>/replicas/<kind>/<origin>/<name>[@<sequence>]
+#         `content/stored_names.py` has the few names that are spelled differently here
 #         a folder is stored at <name>@<sequence>, and <name> is a symlink to the newest
 #     <data>/linked/              the names under which delivered databases are opened
 #     <data>/partial/<root>.part  files and folders being downloaded
@@ -83,6 +86,7 @@ class Layout:
             raise StoreError(f"{data} has a parent that is not a folder: choose another `data:`") from None
         except OSError as problem:
             raise store_error(problem, f"the data folder {data} cannot be used") from None
+        self._ignores_case = exists(self.data / "PARTIAL")
         self._prefix = f"{self.data}".rstrip("/") + "/"
         # A download needs its paths a dozen times, and building a `Path` is slow.
         self.replica_path = lru_cache(_PATHS)(self._replica_path)
@@ -173,6 +177,11 @@ class Layout:
             with self._removing:
                 self._entered -= entered
             self._remove_empty(tuple(folders))
+
+    def require_own_path(self, key: ArtifactKey) -> None:
+        """Raise `StoreError` if this disk cannot tell an artifact's path from that of another replica."""
+        if self._ignores_case and is_spelled_differently(self.data / "replicas", self.replica_path(*key)):
+            raise StoreError(f"{key.text} cannot be stored: this disk ignores case, and has a name like it")
 
     def displaced_path(self, record: Record) -> Path:
         """Return where a version is kept once another name needs its path (`incoming/displacing.py`)."""
@@ -354,10 +363,10 @@ def _refuse_what_is_not_ours(data: Path) -> None:
 
 
 def _components(kind: str, origin: str, name: str, kept: int | None) -> tuple[list[str], str]:
-    *folders, base = name.removesuffix("/").split("/")
+    *folders, base = map(in_data_folder, name.removesuffix("/").split("/"))
     parts = ["replicas", kind, origin, *folders, base]
     for part in parts:
-        if part in ("", ".", "..") or any(sign in part for sign in "/\\\0") or len(os.fsencode(part)) > 255:
+        if part in ("", ".", "..") or any(sign in part for sign in "/\0") or len(os.fsencode(part)) > 255:
             raise StoreError(f"{name[:80]!r} of {origin[:80]!r} cannot be stored: it would leave the store")
     if "/" in kind or "/" in origin:
         raise StoreError(f"{origin[:80]!r} cannot be stored: it would leave the store")

@@ -544,6 +544,37 @@ class SyncDone(Message):
     entries: Entries
 
 
+MAX_FOLDER_ROWS = 800
+MAX_FOLDER_TEXT = 1000
+
+
+@frozen
+class FolderWanted(Message):
+    """Requests the receiver's names of a kind, from row `start` on, once its shared folders are published.
+
+    With `ended`, it requests the names that have ended instead, once its mirrors have judged their deletions.
+    """
+
+    request: Count
+    kind: Annotated[str, Text(32)]
+    start: Count
+    ended: bool
+
+
+@frozen
+class FolderListed(Message):
+    """Reply to `FolderWanted`: a page of (name in UTF-8, sequence). The last page is not full.
+
+    With `state` there is no page yet, for that reason. `failure` names a file that cannot be sent.
+    """
+
+    request: Count
+    start: Count
+    state: Annotated[str, Text(MAX_FOLDER_TEXT)]
+    failure: Annotated[str, Text(MAX_FOLDER_TEXT)]
+    rows: Annotated[tuple[tuple[Annotated[bytes, Bytes(1000)], Count], ...], Items(MAX_FOLDER_ROWS)]
+
+
 @frozen
 class SharedPathWanted(Message):
     """Requests the path of this exact version on the shared disk. Reply: `SharedPath`."""
@@ -573,7 +604,7 @@ Amounts = Annotated[tuple[tuple[Annotated[str, Text(32)], Count, Count], ...], I
 
 # A download in progress: (artifact, bytes done, total bytes, bytes per second, source nodes).
 Arriving = tuple[
-    Annotated[str, Text(512)],
+    Annotated[str, Text(1000)],
     Count,
     Count,
     Count,
@@ -980,6 +1011,8 @@ MESSAGES: dict[int, type[Message]] = {
     78: Preview,
     80: VerifyWanted,
     81: Verified,
+    86: FolderWanted,
+    87: FolderListed,
     90: StreamsWanted,
     91: SegmentsReceived,
     92: RoundTrip,

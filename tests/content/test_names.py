@@ -1,4 +1,4 @@
-"""Every allowed artifact name stays inside its folder, on every file system."""
+"""Every allowed artifact name stays inside its folder."""
 
 import posixpath
 import unicodedata
@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringgossip.content.metadata import check_artifact_name, require_artifact_name
+from ringgossip.content.names import check_artifact_name, require_artifact_name
 from ringgossip.errors import UsageError
 
 
@@ -25,7 +25,9 @@ from ringgossip.errors import UsageError
         "@5x",
         ".hidden",
         "..a",
-        "x" * 238,
+        "x" * 255,
+        "a/" * 31 + "b",
+        *("a\nb", "a\\b", "a.", "CON", "pass@1/x", "e\u0301", ".ringgossip.yaml", "a/.ringgossip-empty"),
         "/".join(["é" * 60, "é" * 60]),
         "~root",
         "-rf",
@@ -47,31 +49,19 @@ def test_names_that_people_use_are_allowed(name: str) -> None:
         ("a//b", "component ''"),
         ("a//", "component ''"),
         ("/etc/passwd", "absolute"),
-        ("a\0b", "control"),
-        ("a\nb", "control"),
-        ("a\x7fb", "control"),
-        ("a\x85b", "control"),
-        ("a\u2028b", "control"),
-        ("a\\b", "backslash"),
-        ("a.", "dot or a space"),
-        ("a /b", "dot or a space"),
-        ("CON", "Windows"),
-        ("x/nul.db", "Windows"),
-        ("com1.tar.gz", "Windows"),
-        ("LPT²", "Windows"),
+        ("a\0b", "zero byte"),
         (".ringgossip", "reserved"),
         ("a/.RingGossip-tmp/b", "reserved"),
-        ("games.db@17", "kept"),
-        ("games@3/x", "kept"),
-        ("e\u0301.pth", "NFC"),
+        (".ringgossip-empty", "reserved"),
+        ("../.ringgossip-empty", "component '..'"),
         ("\ud800", "UTF-8"),
         ("x" * 300, "255 bytes"),
         ("é" * 128, "255 bytes"),
-        ("x" * 239, "238 bytes"),
-        ("a/" * 8 + "b", "8 components"),
+        ("/".join(["x" * 250] * 3), "600 bytes"),
+        ("a/" * 32 + "b", "32 levels"),
     ],
 )
-def test_unsafe_or_unportable_names_are_refused(name: str, reason: str) -> None:
+def test_unsafe_names_are_refused(name: str, reason: str) -> None:
     problem = check_artifact_name(name)
     assert problem is not None
     assert reason in problem
@@ -86,4 +76,4 @@ def test_whatever_is_allowed_is_a_plain_path_below_its_folder(name: str) -> None
         joined = posixpath.join("/store", name.removesuffix("/"))  # folder names end in "/"
         assert posixpath.normpath(joined) == joined
         assert joined.startswith("/store/")
-        assert all(unicodedata.category(character) not in ("Cc", "Cs") for character in name)
+        assert all(unicodedata.category(character) != "Cs" for character in name) and "\0" not in name

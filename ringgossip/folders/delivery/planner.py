@@ -13,6 +13,7 @@ Normally the slot gets the latest version of any author that can still be fetche
     sidecars.py   it waits briefly for its `model.pt.sha256`
     pointers.py   `latest.txt` waits for the model that it names, which then stays
     renames.py    the old path of a renamed file stays until the new one is delivered
+    collisions.py two workers' files of one name get a path each
     order.py      `_SUCCESS` waits for the parts that were finished before it
     inbox.py      `step-5.pt` arrives and stays, although its trainer has deleted it
 
@@ -31,8 +32,9 @@ from ringgossip.content.batches import is_batch
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import Target, target_of
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, is_executable
 from ringgossip.content.sidecars import belongs_to, bundle_key
+from ringgossip.folders.delivery.collisions import Collisions
 from ringgossip.folders.delivery.dirty_slots import DirtySlots
 from ringgossip.folders.delivery.inbox import Inbox
 from ringgossip.folders.delivery.links import link_would_run_ahead, may_link, stays_a_link
@@ -90,6 +92,7 @@ class Planner:
         self._wake = wake
         self._listing_of = listing_of
         self._scored = ScoredFolders(query, listing_of, self.entry)
+        self._collisions = Collisions(query, self.entry)
         self.rules: Sequence[DeliverRule] = ()
         self.shared_kinds: Container[str] = ()  # those that this node publishes from this very folder
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
@@ -147,10 +150,28 @@ class Planner:
         Its own model must return to where its program wrote it, not to a subfolder.
         """
         slot = Slot.of(key, rule.by_node)
+        if rule.separates_workers:
+            return self._collisions.slot_of(slot, key.origin, is_shared=key.kind in self.shared_kinds)
         is_own = slot.origin == self.query.name and key.kind in self.shared_kinds
         if is_own and slot.path not in self.entries:  # What was once delivered to the subfolder stays there.
             return slot._replace(is_at_top=not KINDS[key.kind].has_games)
         return slot
+
+    def is_in_use(self, slot: Slot) -> bool:
+        """Return False if a reload, or another worker's file of its name, has put an end to a slot."""
+        rule = self.rule_for(slot)
+        if rule is None:
+            return False
+        if not rule.separates_workers:
+            return bool(slot.origin) == rule.is_by_node
+        if slot.origin:
+            return self.slot_under(rule, slot.key) == slot
+        slots = self._slots_of_name(slot)
+        return not slots or slot in slots
+
+    def _slots_of_name(self, slot: Slot) -> list[Slot | None]:
+        listed = self.query.versions_by_author(slot._replace(origin="", is_at_top=False))
+        return [self.slot_of(record.key) for record in listed]
 
     def expected_slot(self, key: ArtifactKey) -> Slot | None:
         """Like `slot_of`, but also for a folder that a rule may match once its list of files has arrived."""
@@ -315,16 +336,17 @@ class Planner:
     def begin(self, slot: Slot) -> DeliverRule | None:
         """Take a dirty slot, and forget the results of its last check. Return its rule.
 
-        Return None if a reload of the settings has removed the rule, or has changed its `by_node`: a slot has
-        an `origin` only if each author gets a subfolder.
+        Return None unless the slot `is_in_use`.
         """
         del self.dirty[slot]
         self.held.discard(slot)
         self._contested.pop(slot, None)
         self.prefixes.pop(slot, None)
         self.notes.pop(slot.path, None)
-        if (rule := self.rule_for(slot)) is not None and bool(slot.origin) == rule.is_by_node:
-            return rule
+        if self.is_in_use(slot):
+            return self.rule_for(slot)
+        for other in self._slots_of_name(slot):
+            self.mark(other)
         self._pointers.forget(slot)
         self._saves.forget(slot)
         return None
@@ -395,7 +417,9 @@ class Planner:
         )
         links = may_link(rule, mirrored) and not (is_of_a_save and link_would_run_ahead(record))
         links = links or (mirrored and stays_a_link(self.query, record, rule))
-        links = links and not must_copy and not self._leaves_out_files(rule, record)
+        links = (
+            links and not must_copy and not is_executable(record) and not self._leaves_out_files(rule, record)
+        )
         return PutVersion(record, bundle, links, not_before, swap)
 
     def _leaves_out_files(self, rule: DeliverRule, record: Record) -> bool:

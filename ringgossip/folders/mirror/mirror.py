@@ -31,7 +31,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import folders_above, mirror_series
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
-from ringgossip.folders.mirror.absences import Absences
+from ringgossip.folders.mirror.absences import GRACE, Absences
 from ringgossip.folders.mirror.deletion_policy import DeletionPolicy
 from ringgossip.folders.mirror.mirror_report import NAMED, NOT_OURS, OWED, REASONS, MirrorReport
 from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_save
@@ -67,6 +67,8 @@ class Mirror:
         self._report = MirrorReport(share, self.absences)
         self.problems = self._report.problems
         self._due = -math.inf
+        self.judged_at = -math.inf  # the time of the last pass
+        self.soon_ending: set[str] = set()  # as of then: the deleted names that end now, or may in seconds
         self.is_tight = False  # The disk has no room for another save.
         # Deleted files that a job on several machines may need. We keep our copy even if other nodes have it.
         self.needed_by_job: set[Record] = set()
@@ -108,6 +110,8 @@ class Mirror:
             + len(self.absences.deleted) / _DELETED_PER_SECOND
         )
         self._report.begin_pass(settling)
+        self.judged_at = now
+        self.soon_ending = set()
         self.last_good = []
         self.stranded = []
         self.needed_by_job = set()
@@ -176,6 +180,8 @@ class Mirror:
             else:
                 self._keep_our_part(verdict, now)
         self._keep_beside_other_trainers(to_judge)
+        in_grace = (record for record in to_judge if now < self.absences.deleted[record.name].at + GRACE)
+        self.soon_ending = {record.name for record in (*to_end, *in_grace)}
         # The idle copies, or all of them if the next save would not fit on the disk.
         releases = self._copies.releasable(settling, to_judge, idle, free)
         self._copies.note_ended(record for record in to_judge if record in to_end)

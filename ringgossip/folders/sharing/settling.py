@@ -27,6 +27,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from ringgossip._base.bounded import put_newest
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip._base.signature import FINE_TICK, Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import Position, pattern_of, position_at
@@ -536,6 +537,8 @@ class Settling:
         published (`Seen.had_name_conflict`).
         """
         seen = self.seen[name]
+        if marked_folder(name):
+            return not seen.preexisting  # The folder was filled, and is empty again.
         return seen.had_name_conflict or (name in self.renames.targets and not seen.preexisting)
 
     def _is_abandoned(self, name: str) -> bool:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.commits import FileState, overlaps
 from ringgossip.kinds import KINDS

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.markers import is_marker
 from ringgossip.content.order import is_older, numbers, pattern_of, position
@@ -16,6 +17,7 @@ from ringgossip.content.steps import Step
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
 from ringgossip.folders.mirror.resuming import why_broken, why_out_of_reach
 from ringgossip.identity.certificate import allows
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
@@ -28,6 +30,9 @@ from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
 _BUCKET_POLL: Final = 0.2
+_FIRST_FILE_POLL: Final = 0.5
+_REMOVAL_POLL: Final = 0.1
+_REMOVAL_SECONDS: Final = 15.0  # A file that takes longer has a reason to stay, such as a pin.
 _LAST_COPY_POLL: Final = 1.0
 _CHANGED: Final = "was changed on this node, and no other node can repair it"
 
@@ -168,11 +173,24 @@ async def wait_for_one(
 
 
 class WaitForAll:
-    """One wait for the names that are listed when it begins, and for the successors of those that end."""
+    """One wait for the names that are listed when it begins, and for the successors of those that end.
+
+    Under a name of the user's own, it begins once the authors have published their folders.
+    """
 
     def __init__(
-        self, engine: Engine, folders: list[Destination], kind: str, *, first_contact: FirstContact
+        self,
+        engine: Engine,
+        folders: list[Destination],
+        kind: str,
+        *,
+        first_contact: FirstContact,
+        ask_authors: Callable[[str, dict[str, str], bool], Awaitable[None]],
     ) -> None:
+        """`ask_authors` is `AuthorFolders.wait`."""
+        self._ask_authors = ask_authors
+        self._awaited_authors: dict[str, str] = {}  # with the reason
+        self._lacks_first_file = False
         self._engine = engine
         self._query = engine.core.query
         self._first_contact = first_contact
@@ -188,6 +206,8 @@ class WaitForAll:
         """Return what is there, the newest last. Raises `TimedOut`, or `OperationFailed` for what is lost."""
         with trio.move_on_after(max(timeout, _MIN_SECONDS)) as scope:
             await self.catalog_known()
+            if is_named_kind(self._kind):
+                await self._until_all_is_listed()
             while self._is_stale:
                 self._found = []
                 self._missing = {}
@@ -201,6 +221,8 @@ class WaitForAll:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
                             if self._due(folder, slot):
                                 nursery.start_soon(self._wait, folder, slot)
+            if is_named_kind(self._kind) and not self._missing:
+                await self._until_deleted_files_are_gone()
         if self._first_contact.is_awaited(self._kind):
             raise TimedOut(
                 "at the timeout, this node has reached no member that was here before it and read no "
@@ -208,13 +230,18 @@ class WaitForAll:
                 f"{THROUGH_ANOTHER_MEMBER}; in a new cluster, start all `seeds:`; "
                 "if all is lost, go on without waiting"
             )
+        for author, why in self._awaited_authors.items():
+            raise TimedOut(f"at the timeout, this node does not have all {self._kind} of {author}: {why}")
+        if self._lacks_first_file:
+            raise TimedOut(f"at the timeout, no node has published any {self._kind} for this node's folder")
         self._excuse_superseded()
         for path, why in self._missing.items():
             more = f" (and {len(self._missing) - 1} more)" if len(self._missing) > 1 else ""
             raise (TimedOut if scope.cancelled_caught else OperationFailed)(f"{path}{more} is missing: {why}")
         if scope.cancelled_caught:
             raise TimedOut(f"at the timeout, this node is still learning which {self._kind} there are")
-        return sorted(self._found, key=lambda found: (not is_marker(found.record), position(found.record)))
+        files = (found for found in self._found if not marked_folder(found.record.name))
+        return sorted(files, key=lambda found: (not is_marker(found.record), position(found.record)))
 
     async def catalog_known(self) -> None:
         """Wait until this node knows which names there are."""
@@ -223,6 +250,40 @@ class WaitForAll:
         await self._engine.request(VersionsRequest(self._kind, "*", None))
         while self._query.is_bucket_loading():
             await trio.sleep(_BUCKET_POLL)
+
+    async def _until_all_is_listed(self) -> None:
+        await self._ask_authors(self._kind, self._awaited_authors, False)
+        if self._has_a_file():
+            return
+        self._lacks_first_file = True
+        while not self._has_a_file():
+            await trio.sleep(_FIRST_FILE_POLL)
+        self._lacks_first_file = False
+        await self._ask_authors(self._kind, self._awaited_authors, False)  # It may be the first of many.
+
+    async def _until_deleted_files_are_gone(self) -> None:
+        """Wait until a program that reads every shard finds none that its author has replaced."""
+        await self._ask_authors(self._kind, self._awaited_authors, True)
+        ended = [
+            (folder.planner.entries, path)
+            for folder in self._folders
+            for path, entry in list(folder.planner.entries.items())
+            if entry.key.kind == self._kind and entry.contents and self._is_to_go(folder, entry.key)
+        ]
+        with trio.move_on_after(_REMOVAL_SECONDS):
+            while ended := [(entries, path) for entries, path in ended if path in entries]:
+                await trio.sleep(_REMOVAL_POLL)
+
+    def _is_to_go(self, folder: Destination, key: ArtifactKey) -> bool:
+        record = self._query.record(key)
+        if record is None or not record.attrs.expired:
+            return False
+        rule = folder.planner.rule_for(key)
+        return rule is not None and not rule.keeps_until_taken
+
+    def _has_a_file(self) -> bool:
+        files = (key for key in self._readable_keys() if not marked_folder(key.name))
+        return any(folder.planner.rule_for(key) for key in files for folder in self._folders)
 
     def _readable_keys(self) -> list[ArtifactKey]:
         """Return the listed names that our rights let us get. Raises `OperationFailed` if they allow none."""
@@ -288,7 +349,8 @@ class WaitForAll:
         self._missing[path] = "it is still being copied"
         with folder.watch(slot, recalls=False) as checks:
             async for there in checks:
-                if not (listed := self._due(folder, slot)):
+                listed = self._due(folder, slot)
+                if not listed or not planner.is_in_use(slot):
                     self._is_stale = True
                     break
                 winner = self._query.winning_version(listed)

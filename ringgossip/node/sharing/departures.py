@@ -28,7 +28,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import Descent, descent
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.node.sharing.attempts import Attempts

@@ -25,7 +25,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
 from ringgossip.content.checkpoints import ORBAX_FILE
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.errors import OperationFailed
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing.rsync import Remote, Rsync, Tree, parse_listing

@@ -321,6 +321,8 @@ class FolderTree:
         """Forget a path, and all below it."""
         above, _, name = top.rpartition("/")
         parent = self._folders.get(above)
+        if parent is not None and parent.children.keys() == {name}:
+            self._pending.append(above)  # It may be empty now.
         pending = [(top, None if parent is None else parent.children.pop(name, None))]
         while pending:
             path, file = pending.pop()

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from ringgossip._base import disks
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
@@ -152,6 +153,16 @@ class SharedNames:
         self.records.forget_changed_leftovers(settling)
         for key, new in self.records.take_renamed(settling.renames):
             nursery.start_soon(withdraw_renamed, self._publisher, key, new)
+
+    def withdraw_markers(self, gone: Iterable[str], nursery: trio.Nursery) -> None:
+        """Withdraw a share's empty folders that are gone or filled, so that a file can take such a name."""
+
+        async def withdraw(key: ArtifactKey) -> None:
+            with suppress(OperationFailed, StoreError, TimedOut):
+                await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT)
+
+        for record in filter(None, map(self.records.listed, filter(marked_folder, gone))):
+            nursery.start_soon(withdraw, record.key)
 
     async def follow_deletions(
         self,

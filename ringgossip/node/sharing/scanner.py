@@ -16,6 +16,7 @@ from pathlib import Path
 from posixpath import basename, dirname
 from typing import Final
 
+from ringgossip._base.folder_markers import marked_folder, marker_of
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import folders_above
 from ringgossip.folders.sharing.early import Completeness, is_candidate, is_log
@@ -64,6 +65,7 @@ class Scanner(ScanFindings):
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
+        self.links: dict[str, str] = {}  # with `sends_tree`: the symlinks, each with its target
         self._kept = Findings(
             share=share,
             top=self.top,
@@ -79,8 +81,11 @@ class Scanner(ScanFindings):
         self.left_out, take = {}, self.folders.take if self._share.has_folders else None
         self.odd = OddGames()
         odd = self.odd if self._live else None
-        scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out, odd)
+        links: dict[str, str] = {}
+        notes = self.left_out, odd, links
+        scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, *notes)
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
+        self.links = links
         return self._finish(found, skipped, known), skipped
 
     def _finish(
@@ -108,9 +113,10 @@ class Scanner(ScanFindings):
         findings, selection = self._kept, self.selection
         self.top = findings.top = listing.top
         self.left_out = findings.left_out
+        self.links = findings.links
         self.vanished = []
         names = list(names)
-        paths = names
+        paths = [name for name in names if not marked_folder(name)]
         if self._share.has_folders:
             paths, inside = self.folders.sort_out(listing, (name.removesuffix("/") for name in names))
             names += [*paths, *inside, *self.folders.found]
@@ -124,11 +130,25 @@ class Scanner(ScanFindings):
                 signature = None if selection.ignores(name) else self._examine(listing, name)
                 if signature is not None and not name.endswith(self._share.sidecars):
                     found[name] = signature
+        if self._share.sends_tree:
+            folders = [marked_folder(name) or name for name in names]
+            names += (marker for marker in map(marker_of, folders) if marker in known)
+            found |= self._empty_folders(listing, folders)
         skipped = dict(findings.skipped)
         if self._share.has_folders:
             self.left_out = dict(findings.left_out)  # `finish` edits it for this scan only.
         found = self._finish(found, skipped, known)
         return found, skipped, [name for name in dict.fromkeys(names) if name not in found and name in known]
+
+    def _empty_folders(self, listing: FolderTree, paths: Iterable[str]) -> dict[str, Signature]:
+        """Return the markers of the selected empty folders among these paths."""
+        found = {}
+        for path in filter(None, paths):
+            self._kept.skipped.pop(marker_of(path), None)
+            is_open = listing.is_empty_folder(path) and listing.is_open_to(self.selection, path)
+            if is_open and self.selection.matches(path) and (state := self._kept.examine_empty_folder(path)):
+                found[marker_of(path)] = state
+        return found
 
     def _examine(self, listing: FolderTree, name: str) -> Signature | None:
         journals = (name + suffix for suffix in JOURNALS if listing.has_file(name + suffix))
@@ -144,7 +164,7 @@ class Scanner(ScanFindings):
             return signature
         if error := listing.error_of(name):
             self._kept.skip(name, f"it cannot be read: {error}")
-        elif listing.is_empty_folder(name):
+        elif listing.is_empty_folder(name) and not self._share.sends_tree:
             self._kept.skip(name, EMPTY_FOLDER)
         elif has_journal and not listing.is_folder(name):
             self._kept.note_lone_wal(name)

@@ -15,9 +15,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip._base.descriptors import open_fd
+from ringgossip._base.folder_markers import marker_of
+from ringgossip._base.paths import is_file
 from ringgossip._base.progress import advanced, advancing
 from ringgossip.config import ShareFolder
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection, is_not_the_users, selection_of
 from ringgossip.node.sharing.skipped import DUCKDB_WAL, EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
@@ -63,6 +65,7 @@ def scan_folder(
     take_whole: Callable[[Path, str, int], bool] | None = None,
     left_out: dict[str, str] | None = None,
     odd: OddGames | None = None,
+    links: dict[str, str] | None = None,
 ) -> Iterator[tuple[str, Signature]]:
     """Yield (name, stat signature) for every matching file. Blocks.
 
@@ -70,7 +73,8 @@ def scan_folder(
     `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
     folder itself is unreadable. Symlinks that `deliver:` made are ignored. The scan does not enter a folder
     for which `take_whole(top, name, mtime of its parent)` is true. What matches, but is left out on
-    purpose, goes to `left_out`, and what is unusual among games to `odd`.
+    purpose, goes to `left_out`, what is unusual among games to `odd`, and the targets of the symlinks
+    that travel as such to `links`.
     """
     findings = Findings(
         share=share,
@@ -80,6 +84,7 @@ def scan_folder(
         skipped={} if skipped is None else skipped,
         left_out={} if left_out is None else left_out,
         odd=odd,
+        links={} if links is None else links,
         max_skipped=MAX_SKIPPED,
     )
     top, selection = findings.top, selection_of(share)
@@ -97,7 +102,10 @@ def scan_folder(
                 findings.skip(below, f"it cannot be read: {error.strerror}")
             continue
         if below and not entries and selection.matches(below):
-            findings.skip(below, EMPTY_FOLDER)
+            if not share.sends_tree:
+                findings.skip(below, EMPTY_FOLDER)
+            elif (signature := findings.examine_empty_folder(below)) is not None:
+                yield marker_of(below), signature
         journals = (entry for entry in entries if entry.name.endswith(JOURNALS) and is_journal(entry.path))
         have_journal = {entry.name.rpartition("-")[0] for entry in journals}
         for missing in sorted(have_journal and have_journal.difference(entry.name for entry in entries)):
@@ -130,6 +138,7 @@ class Findings:
     skipped: dict[str, str] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
     odd: OddGames | None
+    links: dict[str, str] = field(default_factory=dict)
     max_skipped: float = math.inf
 
     def __post_init__(self) -> None:
@@ -144,6 +153,7 @@ class Findings:
         """Drop the notes on a name, before it is examined again."""
         self.skipped.pop(name, None)
         self.left_out.pop(name, None)
+        self.links.pop(name, None)
         if self.odd is not None:
             self.odd.empty.pop(name, None)
             self.odd.aliases.pop(name, None)
@@ -170,6 +180,8 @@ class Findings:
         if matches and name in self._selection.credentials:
             self.left_out[name] = CREDENTIALS  # also a link that leads out of the folder
             return None
+        if is_link and matches and share.sends_tree and (link := self._examine_link(name)):
+            return link
         found, why = _examine(path, name, top, matches=matches, is_link=is_link)
         if why is not None:
             self.skip(name, why)
@@ -187,6 +199,29 @@ class Findings:
         signature = Signature.of(found)
         self._note_rename(name, signature, changed)
         return with_journal(signature, path) if has_journal or is_link else signature
+
+    def examine_empty_folder(self, name: str) -> Signature | None:
+        """Return the signature of an empty folder's marker."""
+        if why := check_artifact_name(marker_of(name)):
+            self.skip(marker_of(name), why)
+            return None
+        with suppress(OSError):
+            return Signature.of((self.top / name).lstat())._replace(size=0)
+        return None
+
+    def _examine_link(self, name: str) -> Signature | None:
+        """Return the signature of a symlink that travels as one, and note its target."""
+        try:
+            signature = Signature.of((self.top / name).lstat())
+            target = _inner_target(self.top, name)
+        except OSError:
+            return None
+        if check_artifact_name(name) or check_artifact_name(target):
+            return None
+        if is_file(self.top / name) and not self._selection.selects(target):
+            return None  # Readers lack that file, so they get its content under the link's name.
+        self.links[name] = target
+        return signature
 
     def _why_left_out(self, name: str, path: str, *, is_link: bool) -> str:
         """Return why a file that `match:` selects stays on this machine; empty if it is sent."""
@@ -228,6 +263,17 @@ def _alias(share: ShareFolder, selection: Selection, top: Path, link: str) -> It
         return
     if not check_artifact_name(target):
         yield link, target
+
+
+def _inner_target(top: Path, link: str) -> str:
+    """Return a symlink's target relative to `top`, which begins with `..` if it leads out. Blocks."""
+    real = os.path.realpath(top / link)
+    if not Path(real).is_relative_to(top):
+        return ".."
+    # `current -> v2 -> 2027-01` keeps both links, unless only the resolved path stays inside.
+    written = os.path.normpath((top / link).parent / (top / link).readlink())
+    is_exact = Path(written).is_relative_to(top) and os.path.realpath(written) == real
+    return os.path.relpath(written if is_exact else real, top)
 
 
 def leads_out(link: str, top: Path) -> bool:

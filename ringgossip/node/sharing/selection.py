@@ -12,6 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY, last_file
 from ringgossip.filters import (
@@ -28,7 +29,7 @@ from ringgossip.storage.files.secret_files import CredentialNames
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
 # Names of the file system itself. NFS and FUSE rename a file that is deleted while it is open.
 _OF_THE_SYSTEM: Final = (f".nfs{'[0-9a-f]' * 4}*", ".fuse_hidden*", "lost+found")
-_NOT_THE_USERS: Final = (f"{RESERVED}*", *_OF_THE_SYSTEM)
+_NOT_THE_USERS: Final = (RESERVED, f"{RESERVED}-*", *_OF_THE_SYSTEM)
 # rsync appends six random characters, as in `.model.pth.9NfEJe`. Unlike `.sha256` or `.backup`, 99 in 100 of
 # them have a capital, or a digit before a letter.
 _ANY: Final = "[0-9A-Za-z]"
@@ -65,7 +66,7 @@ class Selection:
 
     def matches(self, path: str) -> bool:
         """Return whether `match:` fits the path."""
-        return self._match(path) is not None
+        return self._match(marked_folder(path) or path) is not None
 
     def selects(self, path: str) -> bool:
         """Return whether a file at this path is published."""
@@ -81,7 +82,7 @@ class Selection:
 
     def ignores_any(self, path: str) -> bool:
         """Return whether this entry, or a folder above it, is excluded or temporary."""
-        return self._ignored.covers(path)
+        return self._ignored.covers(marked_folder(path) or path)
 
 
 def is_not_the_users(name: str) -> bool:

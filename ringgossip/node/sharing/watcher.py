@@ -136,7 +136,7 @@ class SharedFolder:
         self.scanner.folders.links = {} if names is None else names.records.links()
         self._completion.restore(self.scanner.folders.stay_whole)
         self._skipped = skipped or Skipped()
-        self._unreadable: list[str] = []  # what the last scan found, but had to skip
+        self._unreadable: dict[str, str] = {}  # what the last scan found but had to skip, with the reasons
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
         self._changed = trio.Event()
@@ -223,11 +223,13 @@ class SharedFolder:
         if judges_touches(self.share):
             self._scans.events.read()  # The scan may have seen a change whose event is still queued.
             self.scanner.touched, self.scanner.written = self._touches.on_scan(self.scanner.new_mtimes)
-        self._unreadable = list(scan.skipped)
+        self._unreadable = dict(scan.skipped)
         if scan.error is not None:
             scan.skipped = {"": f"{UNREADABLE_FOLDER}: {reason(scan.error)}"}
             # A folder that has vanished may have been renamed, with its program still writing to it.
-            self._unreadable = [] if is_first and isinstance(scan.error, FileNotFoundError) else [""]
+            self._unreadable = (
+                {} if is_first and isinstance(scan.error, FileNotFoundError) else dict(scan.skipped)
+            )
         self._leave_out_aliases(scan)
         await self.departures.publish()
         return scan
@@ -260,6 +262,8 @@ class SharedFolder:
             note_targets(settling, self.attempts.entries)
         if self._names is not None:
             self._names.scanned(settling, nursery)
+            if not self.share.mirror and scan.error is None:
+                self._names.withdraw_markers(scan.gone or (), nursery)
         skipped = dict(nsmallest(MAX_SKIPPED, scan.skipped.items()))
         skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
         self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
@@ -491,6 +495,39 @@ class SharedFolder:
             await self._scanned.wait()
         if states:
             await self.next_scan()
+
+    async def all_published(self, report: Callable[[str], None]) -> str:
+        """Wait until what the folder holds now is published; return a file that cannot be, with the reason.
+
+        Unlike `flush`, this hurries nothing, and waits for a writer however long that takes. `report` gets
+        the reason for waiting. Excluded files and secrets do not count.
+        """
+        settling = self.settling
+        began = trio.current_time()
+        await self.next_scan()
+        for name in await self._workers.call(partial(selected_among, self.share, self._unreadable)):
+            return f"{name or 'its folder'}: {self._unreadable.get(name, UNREADABLE_FOLDER)}"
+        names = settling.open_names()
+        while True:
+            for name in settling.refused:
+                if settling.seen[name].refused == settling.seen[name].signature:
+                    return f"{name}: {settling.refused[name]}"
+            if not (names := settling.unpublished(names, began)):
+                return ""
+            why = "is open for writing" if settling.seen[names[0]].awaits_writer else "is not published yet"
+            report(f"{names[0]} {why}" + f", and {len(names) - 1} more wait" * (len(names) > 1))
+            await self._scanned.wait()
+
+    async def deletions_judged(self) -> None:
+        """Wait until a mirror has ended those of its deleted names that are replaced by now."""
+        if self._names is None or not self.share.mirror:
+            return
+        mirror = self._names.mirror
+        began = trio.current_time()
+        names = set(mirror.absences.deleted)
+        while names and (mirror.judged_at <= began or not names.isdisjoint(mirror.soon_ending)):
+            self._wake()
+            await self._scanned.wait()
 
     async def end_replaced(self) -> None:
         """Let a mirror judge its deleted names now, if it has any."""

@@ -19,7 +19,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_folder, last_file
 from ringgossip.content.folders import Entry
 from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.errors import ArtifactRefused
 from ringgossip.filters import is_excluded

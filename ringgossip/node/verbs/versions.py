@@ -9,7 +9,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.content.extracts import is_extract
-from ringgossip.content.metadata import require_artifact_name
+from ringgossip.content.names import require_artifact_name
 from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import is_bundle
@@ -21,6 +21,7 @@ from ringgossip.folders.mirror.resuming import (
     is_content_at,
 )
 from ringgossip.kinds import KINDS
+from ringgossip.node.author_folders import AuthorFolders
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.delivery.waiting import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
@@ -64,6 +65,7 @@ class VersionVerbs:
     ) -> None:
         self._first_contact = first_contact
         self._shares = shares
+        self._authors = AuthorFolders(engine, shares)
         self._deliveries = deliveries
         self._engine = engine
         self._query = engine.core.query
@@ -199,13 +201,14 @@ class VersionVerbs:
         last_good = own.last_good()
         steps = OwnSteps(self._engine, own.mirrors)
         resumed: list[tuple[ResumePoint, str]] = []
+        waiting = WaitForAll(
+            self._engine, folders, kind, first_contact=self._first_contact, ask_authors=self._authors.wait
+        )
         if kind == "models":
-            waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
             with trio.move_on_at(deadline):
                 await waiting.catalog_known()
             resumed = await self._prepare_jobs(steps, folders if own.mirrors else [], set_aside, deadline)
             await self._bring_back(_delivered_to(folders, last_good), deadline)
-        waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
         there = await waiting.run(_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)

@@ -145,6 +145,8 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.EarlierOffer], on_remote_copies.on_older_version_offered),
     **_message([wire.OfferAnswered], on_remote_copies.on_offer_answered),
     **_message([wire.SyncWanted], lambda m, msg, peer, _, now: m.offers.list_for(msg, peer, now)),
+    **_message([wire.FolderWanted], lambda m, msg, peer, *_: [core.FolderMessage(peer, msg)], NOTHING_CACHED),
+    **_message([wire.FolderListed], lambda m, msg, peer, *_: [core.FolderMessage(peer, msg)], NOTHING_CACHED),
     **_message([wire.SyncDone], lambda m, msg, peer, _, now: m.requests.list_heard(peer, msg, now)),
 }
 

@@ -25,6 +25,7 @@ from ringgossip.protocol.catalog.pointer_rules import FolderRules, IsThere
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.core import (
     BY_BULK,
+    LINK,
     Cause,
     Choose,
     Draft,
@@ -32,6 +33,7 @@ from ringgossip.protocol.core import (
     Emit,
     GameId,
     LinkId,
+    NeedLink,
     Out,
     PersistCertificate,
     RandomSource,
@@ -39,6 +41,7 @@ from ringgossip.protocol.core import (
     Restored,
     RouteFailed,
     RouteWorked,
+    Send,
     Signer,
     Source,
 )
@@ -497,6 +500,11 @@ class PeerCore:
     def receive(self, message: Message, sender: PeerId, source: Source, now: float) -> list[Effect]:
         """Handle a message from a verified member."""
         return dispatch.receive(self.machines, message, sender, source, now)
+
+    def send_or_dial(self, peer: PeerId, message: Message, now: float) -> list[Effect]:
+        """Send a message of the driver's. Without a link, dial instead; the caller then sends it again."""
+        m = self.machines
+        return finish(m, [Send(peer, message, LINK) if m.dialing.linked(peer) else NeedLink(peer)], now)
 
     # --- refusals and protocol violations ---------------------------------------------------------
 

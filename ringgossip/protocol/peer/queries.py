@@ -111,6 +111,7 @@ class Queries(MemberQueries):
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
+        self.is_by_worker = m.catalog.is_by_worker
         self.by_precedence = m.catalog.by_precedence  # `named`, without archived records that hide nothing
         self.with_root = m.catalog.with_root
         self.latest = m.catalog.latest

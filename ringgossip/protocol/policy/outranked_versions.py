@@ -9,6 +9,7 @@ other content, to go back to. The outranked ones stay listed, but such a node ho
 - A lost version takes neither of the two places. Nor does one whose save may have lost a file, because
   readers would then use an earlier trainer's save.
 - Never outranked: what its author has pinned or offloaded, or keeps with `versions`, and a pointer's target.
+- Nor is a worker's npz, which gets a path of its own (`folders/delivery/collisions.py`).
 - Sidecars follow their file.
 
 The result follows from the catalog and the fallbacks, so nothing is stored or sent. A name with one author
@@ -204,9 +205,11 @@ class Ranking:
         return _Ranking(tuple(leading_by_root.values()), frozenset(outranked))
 
     def _is_never_outranked(self, record: Record) -> bool:
-        """Return whether a version is pinned, offloaded, kept with `versions`, or a pointer's target."""
+        """Return whether a version is pinned, offloaded, kept by `versions`, a worker's, or pointed to."""
         attrs = record.attrs
         if attrs.pinned or attrs.offloaded or attrs.last_offloaded or attrs.versions > 1:
+            return True
+        if self._catalog.is_by_worker(record):
             return True
         if not self._pointer_counts:
             return False

@@ -16,7 +16,7 @@ from ringgossip import events
 from ringgossip.config.checks import SIZES, did_you_mean, text, truth, unquoted
 from ringgossip.config.settings import MAX_LIFETIME, PRIORITIES, ROLES
 from ringgossip.config.values import one_of
-from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.names import check_artifact_name
 from ringgossip.content.record import Scalar
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.events import SIGNALS

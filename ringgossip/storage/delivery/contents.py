@@ -31,6 +31,7 @@ from ringgossip.storage.files.disk import (
     write_back_in_steps,
 )
 from ringgossip.storage.files.hashing import hash_file
+from ringgossip.storage.files.letter_case import require_distinct_entries
 from ringgossip.storage.files.openers import is_local
 
 _CHUNK_BYTES: Final = 1 << 20  # for listings that are not hashed
@@ -186,9 +187,11 @@ def _copying(
         os.close(old)
 
 
-def copy_file(source: Path, target: Path, content: Content, modified_ns: int, reserve: int) -> bool:
+def copy_file(
+    source: Path, target: Path, content: Content, modified_ns: int, reserve: int, mode: int = 0o666
+) -> bool:
     """Copy and hash a file in one pass; return whether the copy has this content. The caller syncs it."""
-    with _copying(source, target, modified_ns, reserve) as (old, new, size, is_clone):
+    with _copying(source, target, modified_ns, reserve, mode) as (old, new, size, is_clone):
         try:
             if is_clone:
                 return os.fstat(new).st_size == content.size and _hashes_to(new, content)
@@ -237,6 +240,7 @@ def _unnamed(listing: Listing) -> Listing:
 
 def name_files(target: Path, listing: Listing, modified_ns: int) -> set[Path]:
     """Finish the result of `copy_unnamed`; return the folders, relative to it, that remain to be synced."""
+    require_distinct_entries(target, listing)
     parents = {Path()}
     for entry, unnamed in zip(listing.entries, _unnamed(listing).entries, strict=True):
         path = target / entry.path

@@ -13,6 +13,7 @@ deliveries of a batch take each step together, and share its syncs and its commi
 """
 
 import os
+import stat
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
@@ -22,8 +23,10 @@ from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.folders import Listing
 from ringgossip.content.order import is_older, numbers
+from ringgossip.content.record import is_executable
 from ringgossip.content.saves import is_committed
 from ringgossip.content.steps import numbered_folders
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, DeliveredPath, may_append
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -329,7 +332,7 @@ class Delivery:
     def _bring_up_to_date(self, found: PathContent) -> Steps[bool]:
         after = self._before.after_delivery(self._record, self._wanted, found.signature)
         # A marker has the same content in every version, so its target counts too.
-        changes = found.ours != self._wanted or self._before.target != after.target
+        changes = found.ours != self._wanted or self._before.target != after.target or self._changes_mode()
         placed = DeliveredFile(found.signature)
         if changes:
             after = after._replace(run_due=self._order.run)
@@ -342,6 +345,13 @@ class Delivery:
                 placed = yield from self._replace(found, outdated, lane)
         yield from self._batch.conclude(self._order, self._path, after, found, placed)
         return changes
+
+    def _changes_mode(self) -> bool:
+        """Return whether this version is new here, and its executable bit differs from our plain file's."""
+        if not is_named_kind(self._record.kind) or self._before.sequence == self._record.sequence:
+            return False
+        mode = (self._folder / self._path).lstat().st_mode
+        return stat.S_ISREG(mode) and bool(mode & stat.S_IXUSR) != is_executable(self._record)
 
     def _without_backup(self, found: PathContent) -> PathContent:
         """Treat the user's file as ours, if it is a published save that the store now holds on its own."""
@@ -417,9 +427,13 @@ class Delivery:
         """Stage a verified copy or a link; return the files to sync."""
         source = self._order.source
         modified_ns = self._record.attrs.modified_ns
-        if source.chunks is not None and not self._record.is_folder and not source.path.is_file():
+        is_plain = not (self._record.is_folder or self._content.target)
+        if source.chunks is not None and is_plain and not source.path.is_file():
             with staged.open("xb", buffering=0) as file:
                 append(file.fileno(), source.chunks, 0)
+                if is_executable(self._record):
+                    mode = os.fstat(file.fileno()).st_mode
+                    os.fchmod(file.fileno(), mode | (mode & 0o444) >> 2)
                 set_mtime(file.fileno(), modified_ns)
             return [staged]
         if not source.path.exists():
@@ -432,7 +446,8 @@ class Delivery:
             is_intact = has_unnamed(staged, self._listing, self._content)
         else:
             copies = [staged]
-            is_intact = copy_file(source.path, staged, self._content, modified_ns, self._batch.reserve)
+            mode = 0o777 if is_executable(self._record) else 0o666
+            is_intact = copy_file(source.path, staged, self._content, modified_ns, self._batch.reserve, mode)
         if not is_intact:
             raise SourceChanged(self._record, source.path)
         return copies
@@ -491,7 +506,7 @@ class Delivery:
             return False
         if found.ours is None:
             return self._ownership.is_torn(self._path, found.signature)
-        return chunks.begin_with(found.ours)
+        return chunks.begin_with(found.ours) and not (is_executable(self._record) and self._changes_mode())
 
     def _append_to(self, fd: int, signature: Signature, old: Content, chunks: Chunks) -> None:
         new = Content.of(self._record)

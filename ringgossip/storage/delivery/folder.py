@@ -9,9 +9,13 @@ import errno
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip._base.log import log
-from ringgossip.protocol.catalog.delivered import DeliveredPath
+from ringgossip._base.signature import Signature
+from ringgossip.errors import OperationFailed
+from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
 from ringgossip.storage.delivery.adoption import adopt, ledger_file
 from ringgossip.storage.delivery.backup_files import BackupFiles
 from ringgossip.storage.delivery.batch import DeliveryBatch
@@ -29,6 +33,8 @@ from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.delivery.swapping import swap_in
 from ringgossip.storage.files.disk import in_step, sync_folder
 from ringgossip.storage.holdings.appended_lines import WrittenReplicas
+
+_OF_A_FOLDER: Final = Signature(0, 0, 0, 1)  # in the entry of an empty folder, which only has to exist
 
 
 class DeliveryFolder:
@@ -101,13 +107,33 @@ class DeliveryFolder:
             staging=self._staging,
             recovery=self._recovery,
         )
-        outcomes = in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in orders)
+        files = [order for order in orders if not marked_folder(order.path)]
+        placed = iter(in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in files))
+        # Empty folders come last, so that a new folder appears with the files of its save.
+        outcomes = [
+            self._make_folder(order) if marked_folder(order.path) else next(placed) for order in orders
+        ]
         self.backups.expect_beside(batch.backed_up)
         sidecars = self.ledger.entries.sidecars
         self._labels.add(path for order in orders for path in (order.path, *sidecars(order.path)))
         with contextlib.suppress(OSError):
             self._ask_for_room(orders, outcomes)
         return outcomes
+
+    def _make_folder(self, order: Order) -> bool | Exception:
+        """Deliver an empty folder. No sync is needed: the next check would create it again."""
+        folder = self.folder / marked_folder(order.path)
+        try:
+            is_missing = bool(self._ownership.require_own_parents(order.path))
+            folder.mkdir(parents=True, exist_ok=True)
+            record = order.source.record
+            before = self.ledger.entries.get(order.path, DeliveredPath(record.key))
+            self.ledger.put(order.path, before.after_delivery(record, Content.of(record), _OF_A_FOLDER))
+            if order.mirrored:
+                self._ownership.witness(order.path)
+        except (OSError, OperationFailed) as error:
+            return error
+        return is_missing
 
     def _ask_for_room(self, orders: Sequence[Order], outcomes: Sequence[bool | Exception]) -> None:
         """Let the history make way for the retry of orders that have found its disk full.

@@ -16,7 +16,9 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip._base.paths import exists, is_dir
+from ringgossip.content.names import is_reserved
 from ringgossip.content.order import is_older
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
@@ -83,6 +85,12 @@ class Ownership:
         target = self._folder / path
         if entry is None:
             return PathContent(signature_at(target))
+        if marked_folder(path) and entry.contents:
+            return (
+                PathContent(entry.signature, entry.contents[-1])
+                if is_dir(target.parent)
+                else PathContent(None)
+            )
         if any(content.header for content in entry.contents) and has_commits(target):
             return PathContent(signature_at(target))  # The user's rows are in the WAL.
         if entry.signature and entry.contents:
@@ -197,7 +205,7 @@ class Ownership:
         if entry.taken and not entry.contents:
             return False
         try:
-            state = os.lstat(f"{self._folder}/{path}")
+            state = os.lstat(f"{self._folder}/{marked_folder(path) or path}")
             if entry.is_link:
                 os.stat(f"{self._folder}/{path}")  # noqa: PTH116  Fails if the replica is gone.
         except OSError:
@@ -275,7 +283,8 @@ class Ownership:
 
     def require_own_parents(self, path: str) -> list[str]:
         """Raise `Blocked` unless all between the folder and `path` are plain folders; return missing ones."""
-        if any(part in ("", ".", "..") or part.startswith(".ringgossip") for part in path.split("/")):
+        parts = (marked_folder(path) or path).split("/")
+        if any(part in ("", ".", "..") or is_reserved(part) for part in parts):
             raise Blocked("its name is not allowed")
         parents = _parents(path)
         for depth, parent in enumerate(parents):

@@ -4,6 +4,7 @@ import contextlib
 from collections import deque
 from pathlib import Path, PurePosixPath
 
+from ringgossip._base.folder_markers import marked_folder, marker_of
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
 from ringgossip.protocol.catalog.version_choice import outranks
@@ -57,6 +58,8 @@ class Remover:
         removed = self.remove_one(path)
         with contextlib.suppress(OSError):  # Stops at the first folder that is not empty.
             for parent in PurePosixPath(path).parents[:-1] if was_delivered else ():
+                if marker_of(str(parent)) in self._ledger.entries:
+                    break  # Its author has that folder too.
                 (self._folder / parent).rmdir()
         return removed
 
@@ -83,7 +86,7 @@ class Remover:
             return False  # Only additions are left.
         is_deleted = False
         if signature is not None and ours is not None:
-            is_deleted = self._delete(path, signature, ours)
+            is_deleted = bool(marked_folder(path)) or self._delete(path, signature, ours)
         left = self._ledger.entries[path].additions
         if is_deleted and left:
             self._ledger.put(path, DeliveredPath(entry.key, additions=left))

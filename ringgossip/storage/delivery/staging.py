@@ -2,7 +2,7 @@
 
 That is the data folder if a rename leads from there to the delivery folder, and otherwise a hidden name in
 the delivery folder. A node reuses the same staging paths of a folder, one lane for each delivery of a
-batch, so temporary files cannot pile up. Their names start with `.ringgossip`, which no artifact name may.
+batch, so temporary files cannot pile up. Their names start with `.ringgossip-`, which no artifact name may.
 """
 
 import contextlib

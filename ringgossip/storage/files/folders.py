@@ -64,6 +64,7 @@ from ringgossip.storage.files.disk import (
     write_at,
     written_ranges,
 )
+from ringgossip.storage.files.letter_case import require_distinct_entries
 from ringgossip.storage.files.openers import is_in_use
 from ringgossip.storage.files.secret_files import secret_inside
 from ringgossip.storage.index.connection import Pending
@@ -81,6 +82,8 @@ class FolderFiles:
     """The files below `top`, accessed as one byte stream. Thread-safe."""
 
     def __init__(self, top: Path, listing: Listing, flags: int = _READ) -> None:
+        if flags != _READ:
+            require_distinct_entries(top, listing)
         self.top = top
         self.listing = listing
         self._below = f"{top}/"  # For 10,000 files, joining strings is much faster than `Path`.

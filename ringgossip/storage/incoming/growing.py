@@ -21,6 +21,7 @@ from ringgossip._base.bit_set import BitSet, full_set
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.chunks import chunk_count
+from ringgossip.content.descent import is_overwritten
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import StoreError
@@ -48,7 +49,7 @@ def _grows(record: Record) -> bool:
 def _extendable(holdings: Holdings, record: Record) -> StoredFile | None:
     """Return the replica that `record` may extend, provided that it begins with the same bytes."""
     before = holdings.table.before(record) if _grows(record) else None
-    if before is None or record.attrs.versions > 1:
+    if before is None or record.attrs.versions > 1 or is_overwritten(before, record):
         return None
     stored, *older = holdings.table.versions(record.key)
     if stored.kind is not StoredFileKind.REPLICA or stored.predecessors or record.size <= stored.size:

@@ -101,6 +101,7 @@ class ReplicaNames:
         self, record: Record, partial: Partial, folders: ReplicaFolders, is_late: bool
     ) -> Steps[Renamed]:
         """Rename a download to its final path. If it `is_late`, it replaces no other version."""
+        self._layout.require_own_path(record.key)
         if partial.folder is not None:
             return self._make_folder_visible(record, partial, is_late)
         return (yield from self._make_file_visible(record, partial, folders, is_late))

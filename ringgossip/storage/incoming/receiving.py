@@ -114,6 +114,7 @@ class Receiving:
     def reserve(self, record: Record, is_backup: bool = False) -> Manifest | None:
         """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
         replica = self._layout.replica_path(*record.key)  # Rejects an unsafe name up front.
+        self._layout.require_own_path(record.key)
         if record.is_preview and (
             self._spares.has(record.root) or not self._space.allows_reserve(record.size)
         ):

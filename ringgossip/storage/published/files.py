@@ -113,13 +113,19 @@ class FileReader:
             remove(temporary)
         return SourceRead(stored, self._rows.remember(rules, path, before.pack(), stored, Inspection()))
 
-    def read_link(self, rules: Kind, path: Path, folder: str) -> SourceRead:
-        """Publish a symlink to a folder, as a file that names it."""
-        before = Signature.of(path.lstat())
+    def read_link(self, rules: Kind, path: Path, target: str) -> SourceRead:
+        """Publish a symlink, as a file that names its target."""
+        return self._read_text(rules, path, Signature.of(path.lstat()), target)
+
+    def read_marker(self, rules: Kind, path: Path) -> SourceRead:
+        """Publish an empty folder, as an empty file that `path` names inside it."""
+        return self._read_text(rules, path, Signature.of(path.parent.lstat())._replace(size=0), "")
+
+    def _read_text(self, rules: Kind, path: Path, before: Signature, text: str) -> SourceRead:
         temporary = self.temporary_path()
         try:
             with temporary.open("x+b", buffering=0) as file:
-                stored = self.adopt(temporary, file.fileno(), file.write(folder.encode()), rules.chunk_size)
+                stored = self.adopt(temporary, file.fileno(), file.write(text.encode()), rules.chunk_size)
         finally:
             remove(temporary)
         return SourceRead(stored, self._rows.remember(rules, path, before.pack(), stored, Inspection()))

@@ -7,15 +7,19 @@ Each form of source has a reader, which validates and hashes it: `files.py`, `fo
 import contextlib
 import os
 import sqlite3
+import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip.content.batches import CHUNK_BYTES, is_batch
 from ringgossip.content.descent import descent
 from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
-from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
+from ringgossip.content.metadata import with_facts
+from ringgossip.content.names import is_folder_name, require_artifact_name
 from ringgossip.content.record import (
+    EXECUTABLE,
     GROWING,
     Record,
     Scalar,
@@ -24,6 +28,7 @@ from ringgossip.content.record import (
     without_epoch,
 )
 from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading, Sending
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage.files.disk import (
     Signature,
@@ -91,12 +96,14 @@ class Publishing:
         require_plain_path(path)
         readable = Path(reading.moved_to or path)
         is_named = reading.sending is not Sending.ANY_STATE
-        is_growing = is_named and not reading.link_to
+        is_growing = is_named and not (reading.link_to or marked_folder(name))
         try:
             if is_folder_name(name):
                 taken = self._folders.read(rules, readable, progress, inside, reading.excluded)
             elif reading.link_to:
                 taken = self._files.read_link(rules, path, reading.link_to)
+            elif marked_folder(name):
+                taken = self._files.read_marker(rules, path)
             elif is_named and (finished := self._named.read(rules, path, name, progress, inside, reading)):
                 taken = finished
                 is_growing = False
@@ -120,6 +127,8 @@ class Publishing:
         stated = without_epoch(metadata) if is_jsonl_metadata(kind, metadata) else metadata
         if is_growing:
             stated = {**stated, GROWING: True}
+        if is_named_kind(kind) and not reading.link_to and _is_executable(readable):
+            stated = {**stated, EXECUTABLE: True}
         files = tuple(_times_and_sizes(path, reading, stored, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
             kind=kind,
@@ -247,6 +256,12 @@ class Publishing:
         """Delete the private copies that have served their purpose."""
         for copy in self.private_copies.unread():
             self._unsigned.delete_private_copy(copy)
+
+
+def _is_executable(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(path.stat().st_mode & stat.S_IXUSR)
+    return False
 
 
 def _stall_note(seconds: float) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from threading import Lock
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.folder_markers import marked_folder
 from ringgossip._base.passes import SMALL_BYTES, Rounds
 from ringgossip.content.record import Record
 from ringgossip.storage.files.stored_files import StoredFileKind
@@ -138,8 +139,14 @@ def is_given_up(record: Record, source: str) -> bool:
 
 
 def is_missing(path: str) -> bool:
-    """Return whether a path is known not to exist; an unreadable one may."""
+    """Return whether a path is known not to exist; an unreadable one may.
+
+    The marker of an empty folder exists for as long as that folder is empty.
+    """
     try:
+        if folder := marked_folder(path):
+            with os.scandir(folder) as entries:
+                return any(entries)
         os.stat(path)  # noqa: PTH116
     except (FileNotFoundError, NotADirectoryError):
         return True

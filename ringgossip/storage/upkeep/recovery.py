@@ -14,6 +14,7 @@ from ringgossip._base.bit_set import BitSet
 from ringgossip._base.passes import SMALL_BYTES, Rounds
 from ringgossip._base.paths import exists, is_dir
 from ringgossip.content.chunks import chunk_count, chunk_length
+from ringgossip.content.descent import is_overwritten
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
@@ -212,7 +213,7 @@ def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> froze
             continue
         older = holdings.table.version(row.record)
         is_received = older is not None and older.kind.is_received
-        may_be_trashed = last.attrs.history_from and not KINDS[last.kind].live
+        may_be_trashed = last.attrs.history_from and is_overwritten(row.record, last)
         may_stay = last.attrs.versions > 1 or last.attrs.undoable or may_be_trashed
         if is_received and not row.is_predecessor and may_stay:
             history.append(row.record)  # The core drops those that it has no reason to keep.

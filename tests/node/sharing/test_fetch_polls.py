@@ -202,4 +202,4 @@ async def test_listing_with_escapes_and_paths_that_leave_the_folder(tmp_path: Pa
     for folders in (False, True):
         share = ShareFolder(kind="models", folder=tmp_path, folders=folders)
         items, refused = select(share, Tree(tree.files, {}, set()), ())
-        assert not items and refused
+        assert items.keys() <= {"a\nb"} and refused

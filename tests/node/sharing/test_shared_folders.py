@@ -377,20 +377,19 @@ def test_startup_error_propagates_from_the_thread(configs, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("name", "other", "collide"),
     [
-        ("Games.db", "games.db", True),
+        ("Games.db", "games.db", False),
         ("games.db", "games.db", False),
-        ("STRASSE", "straße", True),
-        ("a", "A/b", True),
+        ("a", "a/b", True),
         ("a/b", "a", True),
         ("ab", "a", False),
         ("a/b", "a/c", False),
         ("a/", "a", True),  # a folder artifact and a file
-        ("a/", "A/b", True),
+        ("a/", "a/b", True),
         ("a/b", "a/", True),
         ("a/", "a/", False),
     ],
 )
-def test_names_collide_case_insensitively(name: str, other: str, collide: bool) -> None:
+def test_a_file_and_a_folder_of_one_name_collide(name: str, other: str, collide: bool) -> None:
     names = OwnNames()
     for published in ("unrelated", other):
         names.add("models", published)
@@ -401,14 +400,14 @@ def test_names_collide_case_insensitively(name: str, other: str, collide: bool) 
 def test_of_two_names_that_are_published_at_once_one_is_refused() -> None:
     names = OwnNames()
     with names.claim("models", "best.pth"):
-        with names.claim("models", "other.pth"), names.claim("npz", "Best.pth"):
+        with names.claim("models", "other.pth"), names.claim("npz", "best.pth/a"):
             pass
         with (
-            pytest.raises(OperationFailed, match=r"Best\.pth conflicts with best\.pth"),
-            names.claim("models", "Best.pth"),
+            pytest.raises(OperationFailed, match=r"best\.pth/a conflicts with best\.pth"),
+            names.claim("models", "best.pth/a"),
         ):
             pass
-    with names.claim("models", "Best.pth"):  # The first one failed: it was never added.
+    with names.claim("models", "best.pth/a"):  # The first one failed: it was never added.
         pass
 
 

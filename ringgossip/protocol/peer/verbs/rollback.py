@@ -9,11 +9,12 @@ from itertools import chain
 
 from ringgossip._base.text import command_for, names_text
 from ringgossip.content.pointers import target_of
-from ringgossip.content.record import Record
+from ringgossip.content.record import GROWING, Record
 from ringgossip.content.saves import SavedFile, members_of, pack_save, writing_order
 from ringgossip.content.shards import save_of, shard_names, shards_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_listed_sidecars, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -69,7 +70,7 @@ def _refuse_growing_file(m: Machines, slot: Slot, sequence: int) -> None:
     """Raise `UsageError` for games, and for any other growing file that is still listed."""
     if KINDS[slot.kind].has_games:
         source = "the live database"
-    elif KINDS[slot.kind].live and m.choice.listed(slot):
+    elif KINDS[slot.kind].live and not all(_may_be_replaced(m, record) for record in m.choice.listed(slot)):
         source = "the file that has this name now"
     else:
         return
@@ -79,6 +80,11 @@ def _refuse_growing_file(m: Machines, slot: Slot, sequence: int) -> None:
         f"{slot.kind} cannot be rolled back, because the next snapshot of {source} would undo "
         f"it: get the file with `{command}`"
     )
+
+
+def _may_be_replaced(m: Machines, listed: Record) -> bool:
+    """Return whether a rollback would last. Another author's file would keep its path while that is alive."""
+    return is_named_kind(listed.kind) and listed.origin == m.name and GROWING not in listed.metadata
 
 
 def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:

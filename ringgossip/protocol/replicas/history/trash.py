@@ -27,10 +27,10 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import is_overwritten
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import members_of
 from ringgossip.events import ArtifactEvicted
-from ringgossip.identity.certificate import allows_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
@@ -181,7 +181,9 @@ class Trash:
             return False  # A pin or a rollback has published the same content as a later version.
         if newest.attrs.renamed and newest.root == record.root:
             return False  # It lives on under its new name.
-        if KINDS[record.kind].live:
+        later = (other for other in held if other.sequence > record.sequence)
+        successor = min(later, key=lambda other: other.sequence, default=newest)
+        if not is_overwritten(record, successor) or (KINDS[record.kind].live and successor.withdrawn):
             # Such a file is published again and again as it grows, like a log. One version is enough.
             return self._is_last_before_deletion(record, newest, held)
         is_superseded = record != newest
@@ -299,7 +301,7 @@ class Trash:
         if not change.withdrawn:
             if our_copy.root == newest.root:
                 return  # Our copy still has the current content.
-            if KINDS[newest.kind].live:
+            if not is_overwritten(our_copy, newest):
                 return  # A growing file, such as a log, is kept only when it is deleted.
         if our_copy not in self._unlisted_times:
             put_newest(self._unlisted_times, our_copy, change.attrs.published_at, MAX_FILES)
@@ -357,8 +359,7 @@ class Trash:
 
     def _is_by_restricted_author(self, save: EndedSave) -> bool:
         """Return whether a save's author may not publish models, and so must not displace them."""
-        signer = self._catalog.certificate(save.sample.signer)
-        return signer is not None and not allows_kind(signer.may, "models")
+        return self._catalog.is_by_worker(save.sample)
 
     def _group_and_delete_oversized(self) -> Out:
         """Join the new files with the others of their saves, and delete the saves that exceed the budget."""
