@@ -236,7 +236,7 @@ async def test_a_name_belongs_to_one_source_unless_replaced(config, tmp_path) ->
         receipt = await alice.publish("models", other, name="best.pth", replace=True)
         assert receipt.artifact.sequence == 2
         with pytest.raises(OperationFailed, match=r"conflicts with best\.pth"):
-            await alice.publish("models", one, name="BEST.pth")
+            await alice.publish("models", one, name="best.pth/inside")
         with pytest.raises(UsageError):
             await alice.publish("models", one, name="../outside.pth")
 

@@ -40,8 +40,8 @@ async def test_each_file_of_a_batch_has_its_own_outcome(tmp_path):
             model(tmp_path, "../out", b"1"),
             model(tmp_path, "run/a", b"22"),
             model(tmp_path, "empty", b""),
-            model(tmp_path, "Run", b"333"),
-            model(tmp_path, "run/A/b", b"4444"),
+            model(tmp_path, "run", b"333"),
+            model(tmp_path, "run/a/b", b"4444"),
             model(tmp_path, "wordy", b"55555", metadata={"note": "x" * 600}),
             model(tmp_path, "run/b", b"666666"),
         )

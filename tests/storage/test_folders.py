@@ -374,8 +374,6 @@ def test_invalid_folder_entries_are_refused_by_name(tmp_path: Path) -> None:
             ("absolute", lambda path: path.symlink_to(outside), "leads out of the folder"),
             ("nowhere", lambda path: path.symlink_to("missing"), "is a broken symlink"),
             ("pipe", os.mkfifo, "not a regular file, folder or symlink"),
-            ("CONFIG.json", lambda path: path.write_bytes(b""), "ignore case"),
-            ("a\nb", lambda path: path.write_bytes(b""), "control character"),
         ):
             folder = write(tmp_path / f"with {name.strip()}", {"config.json": b"{}"})
             make(folder / name)

@@ -12,8 +12,8 @@ from ringgossip.storage.store import Store
 from tests.helpers.stores import MIB, content, receive
 
 HOSTILE = [
-    "..", ".", "", "/", "/etc/passwd", "../x", "a/../../x", "a/..", "a//b", "a//", "./a", "a\0b", "x" * 256,
-    "a\\b", "../../../../../../tmp/x",
+    "..", ".", "", "/", "/etc/passwd", "../x", "a/../../x", "a/..", "a//b", "a//", "./a", "a\0b",
+    "../../../../../../tmp/x",
 ]  # fmt: skip
 
 

@@ -1,5 +1,6 @@
 """Shared folders: each finished file is published once, and skipped files are reported."""
 
+import os
 import logging
 import os
 import threading
@@ -54,7 +55,7 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
-        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"")),
+        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"", metadata={})),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]
@@ -119,7 +120,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
     (shared / "more").symlink_to(outside)
     (shared / "gone.pth").symlink_to("nothing")
     (shared / "circle.pth").symlink_to("circle.pth")
-    (shared / "con.pth").write_bytes(b"x")
+    (shared / os.fsdecode(b"\xff.pth")).write_bytes(b"x")
     (shared / "loop").symlink_to(shared)
     (shared / "notes.txt").symlink_to("nothing")
     (shared / "games.pth-wal").write_bytes(bytes.fromhex("377f0682"))
@@ -132,7 +133,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
         "more": Saying("link ... out of the shared folder"),
         "gone.pth": "it is a broken symlink",
         "circle.pth": Saying("cannot be read ... symbolic links"),
-        "con.pth": "'con.pth' is reserved by Windows",
+        os.fsdecode(b"\xff.pth"): "it is not valid UTF-8",
     }
 
 
@@ -174,8 +175,8 @@ async def test_a_file_renamed_into_a_shared_folder_arrives_at_the_other_peer(con
 async def test_skipped_files_are_in_the_status_until_fixed(configs, tmp_path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
-    for name in ("Best.pth", "best.pth", "con.pth"):
-        (shared / name).write_bytes(b"1" * 99)
+    (shared / "cut.pth").write_bytes(b"PK\x03\x04 cut")
+    (shared / "gone.pth").symlink_to("best.pth")
     share = (ShareFolder(kind="models", folder=shared, match="*.pth", settle_seconds=0.1),)
 
     async def skipped(peer, count: int) -> dict[str, str]:
@@ -184,12 +185,10 @@ async def test_skipped_files_are_in_the_status_until_fixed(configs, tmp_path) ->
 
     async with open_runtime_peer(configs("alice", share=share)) as peer:
         found = await skipped(peer, 2)
-        assert found.pop("con.pth") == "'con.pth' is reserved by Windows"
-        [(twin, why)] = found.items()
-        assert f"conflicts with {twin.swapcase()[0]}est.pth" in why
-        (shared / "con.pth").rename(shared / "conv.pth")
-        assert list(await skipped(peer, 1)) == [twin]
-        (shared / twin).unlink()
+        assert found == {"gone.pth": "it is a broken symlink", "cut.pth": Saying("truncated")}
+        (shared / "best.pth").write_bytes(b"1" * 99)
+        assert list(await skipped(peer, 1)) == ["cut.pth"]
+        (shared / "cut.pth").unlink()
         await skipped(peer, 0)
 
 
@@ -521,6 +520,6 @@ def test_own_names_forget_what_is_archived() -> None:
     names = OwnNames(is_archived=lambda kind, name: name.startswith("job"))
     for name in "Best", *(f"job-{number}/games.db" for number in range(100)):
         names.add("games", name)
-    assert len(names._at) + len(names._below) < 6 and list(names.conflicting_names("games", "best")) == [
+    assert len(names._at) + len(names._below) < 6 and list(names.conflicting_names("games", "Best/a")) == [
         "Best"
     ]
