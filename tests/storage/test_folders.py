@@ -114,7 +114,7 @@ def test_invalid_folder_content_never_becomes_visible(tmp_path: Path) -> None:
             manifest = manifest_of(data)
             record = record_of(manifest, "ckpt/")
             fill(two, record, manifest, data)
-            with pytest.raises(ArtifactRefused, match=r"not that of a folder|not a path below"):
+            with pytest.raises(ArtifactRefused, match=r"not that of a folder|has the component"):
                 two.finalise(record)
             two.abandon(record.root, keep=False)
             assert list((tmp_path / "two/partial").iterdir()) == []
