@@ -152,7 +152,7 @@ async def test_min_interval_limits_republishing_of_a_shared_file(
 
     async def publish(batch):
         published.extend(each.name for each in batch)
-        return [(None, SimpleNamespace(evidence=None, snapshot_seconds=0.0, root=bytes(32)))]
+        return [(None, SimpleNamespace(metadata={}, evidence=None, snapshot_seconds=0.0, root=bytes(32)))]
 
     share = ShareFolder(kind="models", folder=tmp_path)
     folder = SharedFolder(share, publish, None, None, config.min_interval_seconds)  # type: ignore[arg-type]

@@ -1,6 +1,5 @@
 """Shared folders: each finished file is published once, and skipped files are reported."""
 
-import os
 import logging
 import os
 import threading
@@ -55,7 +54,12 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
-        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"", metadata={})),
+        (
+            None,
+            SimpleNamespace(
+                warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"", metadata={}
+            ),
+        ),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]
