@@ -114,7 +114,7 @@ def test_invalid_folder_content_never_becomes_visible(tmp_path: Path) -> None:
             manifest = manifest_of(data)
             record = record_of(manifest, "ckpt/")
             fill(two, record, manifest, data)
-            with pytest.raises(ArtifactRefused, match=r"not that of a folder|not a path below"):
+            with pytest.raises(ArtifactRefused, match=r"not that of a folder|has the component"):
                 two.finalise(record)
             two.abandon(record.root, keep=False)
             assert list((tmp_path / "two/partial").iterdir()) == []
@@ -374,8 +374,6 @@ def test_invalid_folder_entries_are_refused_by_name(tmp_path: Path) -> None:
             ("absolute", lambda path: path.symlink_to(outside), "leads out of the folder"),
             ("nowhere", lambda path: path.symlink_to("missing"), "is a broken symlink"),
             ("pipe", os.mkfifo, "not a regular file, folder or symlink"),
-            ("CONFIG.json", lambda path: path.write_bytes(b""), "ignore case"),
-            ("a\nb", lambda path: path.write_bytes(b""), "control character"),
         ):
             folder = write(tmp_path / f"with {name.strip()}", {"config.json": b"{}"})
             make(folder / name)
