@@ -186,6 +186,9 @@ class AuthorFolders:
                 await folder.deletions_judged()
             else:
                 listing.failure = await folder.all_published(report)
+        for outbox in self._shares.outboxes:
+            if outbox.share.kind == kind and not (wanted.ended or listing.failure):
+                listing.failure = await outbox.all_published(report)
         ours = self._query.authored(self._engine.core.name).values()
         chosen = (record for record in ours if bool(self._query.unlisted(record)) == wanted.ended)
         listing.rows = tuple(

@@ -29,4 +29,4 @@ def test_reader_sees_what_was_recorded(name: str, tmp_path: Path) -> None:
 def test_setups_use_every_released_key(block: str, rule: type) -> None:
     used = {key for setup in SETUPS.values() for entry in setup.get(block, ()) for key in entry}
     keys = {field.name.removesuffix("_") for field in fields(rule)}
-    assert keys - used - {"kind", "folder"} == set()
+    assert keys - used - {"kind", "folder", "outbox"} == set()  # No release has `outbox` yet.

@@ -13,10 +13,6 @@ import re
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from ringgossip.config import ShareFolder
-from ringgossip.folders.sharing.reading import Sending
-from ringgossip.kind_names import is_named_kind
-
 SAMPLE_BYTES: Final = 4096  # from each end of a file, for `is_log`
 _MIN_TEXT_BYTES: Final = 64  # Without a line's end, less may be the signature of any format, such as `PAR1`.
 _BINARY: Final = re.compile(rb"[\x00-\x06\x0e-\x1a\x1c-\x1f]")
@@ -41,17 +37,11 @@ class FileFacts(NamedTuple):
     has_just_grown: bool
 
 
-def sending_of(share: ShareFolder) -> Sending:
-    """Return which states of its files a `share:` entry sends."""
-    return Sending.FINISHED_AND_LOGS if is_named_kind(share.kind) else Sending.ANY_STATE
-
-
-def choose_method(sending: Sending, file: FileFacts) -> Method:
-    """Return how to read a file whose source does not send `ANY_STATE`."""
-    may_grow = file.is_log and sending is Sending.FINISHED_AND_LOGS
+def choose_method(file: FileFacts) -> Method:
+    """Return how to read a shared file under a name of the user's own."""
     if file.is_open or not file.is_settled:
-        return Method.SNAPSHOT if may_grow else Method.WAIT
-    if may_grow and file.has_just_grown:
+        return Method.SNAPSHOT if file.is_log else Method.WAIT
+    if file.is_log and file.has_just_grown:
         return Method.SNAPSHOT
     return Method.IN_PLACE
 

@@ -12,14 +12,6 @@ from ringgossip.errors import ArtifactRefused, SnapshotPostponed
 from ringgossip.filters import NOTHING_EXCLUDED, InnerExclusions
 
 
-class Sending(Enum):
-    """Which states of its files a source sends: see `finished_files.py`."""
-
-    ANY_STATE = auto()  # The kind decides. This is for the built-in kinds, for commands and for commits.
-    FINISHED_AND_LOGS = auto()
-    FINISHED = auto()  # Text and databases wait too.
-
-
 class Reading(NamedTuple):
     """How to read a file that may be growing."""
 
@@ -37,7 +29,7 @@ class Reading(NamedTuple):
     as_far_as_written: bool = False
     link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.
     in_batch: bool = False  # The caller syncs the snapshots of several growing files to disk together.
-    sending: Sending = Sending.ANY_STATE
+    finished_only: bool = False  # Only a log is sent before it is finished: see `finished_files.py`.
     excluded: InnerExclusions = NOTHING_EXCLUDED  # of a folder
 
 

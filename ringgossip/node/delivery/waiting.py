@@ -23,6 +23,7 @@ from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
+from ringgossip.node.queue.inbox import QueueInbox
 from ringgossip.problems import THROUGH_ANOTHER_MEMBER
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
@@ -186,9 +187,12 @@ class WaitForAll:
         *,
         first_contact: FirstContact,
         ask_authors: Callable[[str, dict[str, str], bool], Awaitable[None]],
+        inbox: QueueInbox | None,
     ) -> None:
         """`ask_authors` is `AuthorFolders.wait`."""
         self._ask_authors = ask_authors
+        self._inbox = inbox
+        self._batches: list[Record] = []  # of a queue, with items that are yet to be delivered
         self._awaited_authors: dict[str, str] = {}  # with the reason
         self._lacks_first_file = False
         self._engine = engine
@@ -208,6 +212,7 @@ class WaitForAll:
             await self.catalog_known()
             if is_named_kind(self._kind):
                 await self._until_all_is_listed()
+                await self._until_items_are_delivered()
             while self._is_stale:
                 self._found = []
                 self._missing = {}
@@ -234,6 +239,11 @@ class WaitForAll:
             raise TimedOut(f"at the timeout, this node does not have all {self._kind} of {author}: {why}")
         if self._lacks_first_file:
             raise TimedOut(f"at the timeout, no node has published any {self._kind} for this node's folder")
+        for batch in self._batches:
+            raise TimedOut(
+                f"at the timeout, items of {batch.origin} are not in the inbox: they have not arrived, "
+                "or wait until earlier ones with their names are taken"
+            )
         self._excuse_superseded()
         for path, why in self._missing.items():
             more = f" (and {len(self._missing) - 1} more)" if len(self._missing) > 1 else ""
@@ -261,6 +271,14 @@ class WaitForAll:
         self._lacks_first_file = False
         await self._ask_authors(self._kind, self._awaited_authors, False)  # It may be the first of many.
 
+    async def _until_items_are_delivered(self) -> None:
+        if self._inbox is None:
+            return
+        self._batches = self._inbox.undelivered(self._query.queues.batches(self._kind))
+        while self._batches:
+            await trio.sleep(_REMOVAL_POLL)
+            self._batches = self._inbox.undelivered(self._batches)
+
     async def _until_deleted_files_are_gone(self) -> None:
         """Wait until a program that reads every shard finds none that its author has replaced."""
         await self._ask_authors(self._kind, self._awaited_authors, True)
@@ -282,6 +300,8 @@ class WaitForAll:
         return rule is not None and not rule.keeps_until_taken
 
     def _has_a_file(self) -> bool:
+        if self._inbox is not None and self._query.queues.batches(self._kind):
+            return True
         files = (key for key in self._readable_keys() if not marked_folder(key.name))
         return any(folder.planner.rule_for(key) for key in files for folder in self._folders)
 

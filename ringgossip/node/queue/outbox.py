@@ -7,7 +7,7 @@ what is packed, and `protocol/queues.py` what is done.
 import math
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -90,6 +90,7 @@ class Outbox:
         self._batches: dict[int, _Batch] = {}  # by slot
         self._number = 0
         self._problems: dict[str, str] = {}  # by path; "" is the folder itself
+        self._secret_reasons: set[str] = set()
         self._is_restored = False
         self._is_scanning = False
         self._check_at = -math.inf
@@ -225,10 +226,9 @@ class Outbox:
         if needed > await self._thread.call(store.room):
             raise StoreError(f"{store.data} has no room for more items: {bytes_text(needed)} wait there")
         temporary = store.temporary_path()
-        why_secret = partial(secret_at, is_gossip_key=self._engine.is_gossip_key)
         try:
             packed = await self._thread.call(
-                partial(pack, temporary, self._number + 1, share.folder, files, why_secret)
+                partial(pack, temporary, self._number + 1, share.folder, files, self._why_secret)
             )
             for path in packed.changed:
                 self._files.gone(path)
@@ -242,6 +242,11 @@ class Outbox:
             raise
         if not packed.items:
             await self._thread.call(partial(remove, temporary))
+
+    def _why_secret(self, file: Path, size: int) -> str:
+        why = secret_at(file, size, self._engine.is_gossip_key)
+        self._secret_reasons.add(why)
+        return why
 
     async def _sign(self, file: Path, items: list[Item]) -> None:
         slot = next(
@@ -340,7 +345,7 @@ class Outbox:
         self._subscription.paths[item.path] = None  # A file that has changed is a new item.
         return True
 
-    # --- for `drain` ------------------------------------------------------------------------------
+    # --- for the verbs ----------------------------------------------------------------------------
 
     async def flush(self, deadline: float) -> list[Path]:
         """Publish what programs have written; return the paths that are unpublished at `deadline`."""
@@ -352,6 +357,21 @@ class Outbox:
         unknown = [""] if self._tree.sweeps_done < sweep and os.path.lexists(self.share.folder) else []
         paths = [*unknown, *self._files.unsent(), *self._files.refusals()]
         return [self.share.folder / path for path in paths]
+
+    async def all_published(self, report: Callable[[str], None]) -> str:
+        """Like `SharedFolder.all_published`."""
+        sweep = self._tree.demand_sweep()
+        self._wake.set()
+        unsent = None
+        while unsent != set():
+            await trio.sleep(_FLUSH_POLL)
+            if why := self._problems.get(""):
+                return f"its folder: {why}"
+            if self._tree.sweeps_done >= sweep and not self._is_scanning:
+                unsent = set(self._files.unsent()) if unsent is None else unsent & set(self._files.unsent())
+                report(f"{min(unsent, default='')} is not finished or not sent yet")
+        refusals = self._files.refusals().items()
+        return next((f"{path}: {why}" for path, why in refusals if why not in self._secret_reasons), "")
 
     def _is_flushed(self, sweep: int) -> bool:
         return self._tree.sweeps_done >= sweep and not self._files.unsent()

@@ -30,7 +30,6 @@ from ringgossip.errors import (
     UsageError,
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
-from ringgossip.folders.sharing.finished_files import sending_of
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import (
     Evidence,
@@ -43,6 +42,7 @@ from ringgossip.folders.sharing.reading import (
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import assign_target
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -195,7 +195,9 @@ class Attempts:
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
-            reading=seen.reading._replace(link_to=link_to, in_batch=in_batch, sending=sending_of(share)),
+            reading=seen.reading._replace(
+                link_to=link_to, in_batch=in_batch, finished_only=is_named_kind(share.kind)
+            ),
             expected=self._expectation(name, signature),
             earlier=earlier,
             after=after,

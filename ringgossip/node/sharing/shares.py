@@ -69,7 +69,7 @@ class Shares:
         self._renames: dict[str, RenamedGames] = {}  # by kind
         self._watches = WatchBudget()
         self._committed: list[CommittedFolder] = []
-        self._outboxes: list[Outbox] = []
+        self.outboxes: list[Outbox] = []
         self._unattended: list[Path] = []
 
     def observed(self) -> list[SharedFolder]:
@@ -162,7 +162,7 @@ class Shares:
 
     async def flush(self, deadline: float) -> list[str]:
         """Publish all that programs have written; return the paths that are unpublished at `deadline`."""
-        folders: list[AnyFolder | Outbox] = [*self.folders(), *self._outboxes]
+        folders: list[AnyFolder | Outbox] = [*self.folders(), *self.outboxes]
         unpublished = await flush_all(folders, deadline)
         await self._deliveries.flush_receipts(deadline)
         written = self._deliveries.written_links
@@ -221,7 +221,7 @@ class Shares:
     def _start_outbox(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, tree = self._engine, self._new_tree(share.folder, nursery)
         outbox = Outbox(share, engine=engine, publisher=self._publisher, tree=tree, skipped=self.skipped)
-        self._outboxes.append(outbox)
+        self.outboxes.append(outbox)
         nursery.start_soon(engine.faults.keep_running, f"outbox {share.folder}", outbox.run)
 
     def _start_commits(self, share: ShareFolder, nursery: trio.Nursery) -> None:

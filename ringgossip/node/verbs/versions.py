@@ -202,7 +202,12 @@ class VersionVerbs:
         steps = OwnSteps(self._engine, own.mirrors)
         resumed: list[tuple[ResumePoint, str]] = []
         waiting = WaitForAll(
-            self._engine, folders, kind, first_contact=self._first_contact, ask_authors=self._authors.wait
+            self._engine,
+            folders,
+            kind,
+            first_contact=self._first_contact,
+            ask_authors=self._authors.wait,
+            inbox=self._deliveries.inboxes.get(kind),
         )
         if kind == "models":
             with trio.move_on_at(deadline):

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 from ringgossip.content.kinds import Inspection
-from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading, Sending
+from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.holdings import Holdings
@@ -47,7 +47,7 @@ class GrowingReader:
         fd, found = open_source(Path(reading.moved_to or path), inside)
         try:
             # A version in doubt is read again once its file is closed, which then frees the snapshot.
-            is_provisional = reading.sending is not Sending.ANY_STATE
+            is_provisional = reading.finished_only
             evidence = Evidence.TIMES if is_provisional or has_writer(path) else Evidence.HASHES
             reader = GrowingSource if rules.appends else JsonlSource
             source = reader(path, fd=fd, found=found, chunk_size=rules.chunk_size, last=previous, how=reading)

@@ -96,7 +96,7 @@ class NamedFileReader:
 
 
 def _choose(path: Path, reading: Reading, facts: FileFacts) -> Method:
-    method = choose_method(reading.sending, facts)
+    method = choose_method(facts)
     if method is not Method.WAIT:
         return method
     if facts.is_open:

@@ -27,7 +27,7 @@ from ringgossip.content.record import (
     is_jsonl_name,
     without_epoch,
 )
-from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading, Sending
+from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage.files.disk import (
@@ -95,7 +95,7 @@ class Publishing:
         path = path.absolute()
         require_plain_path(path)
         readable = Path(reading.moved_to or path)
-        is_named = reading.sending is not Sending.ANY_STATE
+        is_named = reading.finished_only
         is_growing = is_named and not (reading.link_to or marked_folder(name))
         try:
             if is_folder_name(name):

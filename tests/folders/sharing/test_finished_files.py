@@ -3,28 +3,25 @@
 import pytest
 
 from ringgossip.folders.sharing.finished_files import FileFacts, Method, choose_method, is_log
-from ringgossip.folders.sharing.reading import Sending
 
 FINISHED = FileFacts(is_open=False, is_settled=True, is_log=False, has_just_grown=False)
 
 
 @pytest.mark.parametrize(
-    ("facts", "with_logs", "without_logs"),
+    ("facts", "method"),
     [
-        ({}, Method.IN_PLACE, Method.IN_PLACE),
-        ({"is_open": True}, Method.WAIT, Method.WAIT),
-        ({"is_settled": False}, Method.WAIT, Method.WAIT),
-        ({"has_just_grown": True}, Method.IN_PLACE, Method.IN_PLACE),
-        ({"is_log": True}, Method.IN_PLACE, Method.IN_PLACE),
-        ({"is_log": True, "is_open": True}, Method.SNAPSHOT, Method.WAIT),
-        ({"is_log": True, "is_settled": False}, Method.SNAPSHOT, Method.WAIT),
-        ({"is_log": True, "has_just_grown": True}, Method.SNAPSHOT, Method.IN_PLACE),
+        ({}, Method.IN_PLACE),
+        ({"is_open": True}, Method.WAIT),
+        ({"is_settled": False}, Method.WAIT),
+        ({"has_just_grown": True}, Method.IN_PLACE),
+        ({"is_log": True}, Method.IN_PLACE),
+        ({"is_log": True, "is_open": True}, Method.SNAPSHOT),
+        ({"is_log": True, "is_settled": False}, Method.SNAPSHOT),
+        ({"is_log": True, "has_just_grown": True}, Method.SNAPSHOT),
     ],
 )
-def test_only_logs_travel_unfinished(facts, with_logs, without_logs):
-    file = FINISHED._replace(**facts)
-    assert choose_method(Sending.FINISHED_AND_LOGS, file) is with_logs
-    assert choose_method(Sending.FINISHED, file) is without_logs
+def test_only_logs_travel_unfinished(facts, method):
+    assert choose_method(FINISHED._replace(**facts)) is method
 
 
 @pytest.mark.parametrize(

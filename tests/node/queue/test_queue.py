@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.errors import TimedOut
 from ringgossip.storage.queue.inbox_folder import InboxFolder
 from tests.helpers.virtual.bucket_restores import add_bucket
 from tests.helpers.virtual.queues import INBOX, TRAINER, WORKER, folder, paths, put, stored_bytes, take
@@ -277,3 +278,22 @@ async def test_busy_workers_send_few_batches_and_items_hardly_wait(start, t, *wo
         delays += [trio.current_time() - written[name] for name in take(t)]
     assert len(delays) == 480 and max(delays) < 2
     assert t.peer.status()["counters"]["artifacts_completed"] < 25 * 6
+
+
+@pair
+async def test_wait_for_all_waits_for_what_the_outboxes_hold(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    with pytest.raises(TimedOut, match="no node has published any"):
+        await t.peer.wait_for_all("rollouts", timeout=3)
+    put(w, "a")
+    (folder(w) / "key.pem").write_text(
+        f"-----BEGIN PRIVATE KEY-----\n{'A' * 64}\n-----END PRIVATE KEY-----\n"
+    )
+    with (folder(w) / "b").open("w"), pytest.raises(TimedOut, match="b is not finished"):
+        await t.peer.wait_for_all("rollouts", timeout=10)
+    await t.peer.wait_for_all("rollouts", timeout=10)
+    assert paths(t) == ["w/a", "w/b"]
+    put(w, "a", "again")
+    with pytest.raises(TimedOut, match="earlier ones with their names"):
+        await t.peer.wait_for_all("rollouts", timeout=10)
