@@ -227,7 +227,9 @@ def test_importing_the_client_is_light() -> None:
     command = [sys.executable, "-c", code]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     resident, *modules = done.stdout.split()
-    assert not {"trio", "msgpack", "cryptography", "pydantic", "dataclasses", "asyncio"} & set(modules)
+    assert not {"trio", "msgpack", "cryptography", "pydantic", "numpy", "dataclasses", "asyncio"} & set(
+        modules
+    )
     assert int(resident) <= 18 * 1024
 
 

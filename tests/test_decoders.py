@@ -14,7 +14,7 @@ NAMES = (
     "message", "frames", "node metadata", "record", "certificate", "grant", "authority", "key order", "token",
     "token's body", "gossip keys", "rights", "server name", "address", "artifact", "changes of a page",
     "folder", "sidecars", "control line", "compressed chunk", "read rights",
-    "token extension", "bucket key", "bucket record", "bucket patch", "bucket patch's pages", "byte planes",
+    "token extension", "bucket key", "bucket record", "bucket patch", "bucket patch's pages", "floats",
 )  # fmt: skip
 
 

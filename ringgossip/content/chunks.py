@@ -192,10 +192,15 @@ def _options(length: int, base: memoryview | None) -> dict[int, int]:
 
 def _may_shrink(chunk: memoryview, least_gain: float) -> bool:
     """Estimate compressibility from samples, at a tenth of the cost: most large chunks do not shrink."""
-    offsets = range(0, len(chunk), len(chunk) // _SAMPLES)
-    sample = b"".join(chunk[at : at + _SAMPLE_BYTES] for at in offsets)
     # Require only a quarter of the gain, because samples miss long-distance matches.
-    return len(zstd.compress(sample, _LEVEL)) < len(sample) * (1 - least_gain / 4)
+    return sampled_share(chunk) < 1 - least_gain / 4
+
+
+def sampled_share(chunk: memoryview) -> float:
+    """Return the share of its length to which a sample of `chunk` is compressed."""
+    offsets = range(0, len(chunk), max(_SAMPLE_BYTES, len(chunk) // _SAMPLES))
+    sample = b"".join(chunk[at : at + _SAMPLE_BYTES] for at in offsets)
+    return len(zstd.compress(sample, _LEVEL)) / len(sample)
 
 
 def decompress(frame: memoryview, length: int, base: memoryview | None = None) -> bytes:
@@ -207,28 +212,39 @@ def decompress(frame: memoryview, length: int, base: memoryview | None = None) -
         announced = zstd.get_frame_info(frame).decompressed_size
         if announced != length:
             raise PeerMisbehaved(f"sent a frame of {announced} bytes for a chunk of {length}")
-        options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
-        decompressor = zstd.ZstdDecompressor(_prefix(base), options)
-        chunk: bytes = decompressor.decompress(frame, length + 1)
     except zstd.ZstdError as problem:
         raise PeerMisbehaved(f"sent a chunk that cannot be decompressed: {problem}") from None
-    if len(chunk) != length or not decompressor.eof or decompressor.unused_data:
+    chunk = decompress_up_to(frame, length, base)
+    if len(chunk) != length:
         raise PeerMisbehaved("sent a compressed chunk of the wrong length")
     return chunk
+
+
+def decompress_up_to(frame: memoryview, limit: int, base: memoryview | None = None) -> bytes:
+    """Decompress one frame of at most `limit` bytes, or raise `PeerMisbehaved`."""
+    options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG}
+    try:
+        decompressor = zstd.ZstdDecompressor(_prefix(base), options)
+        data: bytes = decompressor.decompress(frame, limit + 1)
+    except zstd.ZstdError as problem:
+        raise PeerMisbehaved(f"sent a chunk that cannot be decompressed: {problem}") from None
+    if len(data) > limit or not decompressor.eof or decompressor.unused_data:
+        raise PeerMisbehaved("sent a compressed chunk of the wrong length")
+    return data
 
 
 def _prefix(base: memoryview | None) -> Any:
     if base is None or len(base) < _MIN_BASE:
         return None
     if len(base) >= _LARGE:
-        _keep_freed_memory()
+        keep_freed_memory()
     return zstd.ZstdDict(base, is_raw=True).as_prefix
 
 
 @cache
-def _keep_freed_memory() -> None:
-    """Make glibc reuse the 4 MiB that a large delta allocates; fresh pages double the delta's cost.
+def keep_freed_memory(length: int = 4 * 2**20) -> None:
+    """Make glibc reuse the `length` bytes that a large delta allocates; fresh pages double the delta's cost.
 
     glibc retains up to twice the largest freed block. Source: mallopt(3), "dynamic mmap threshold".
     """
-    bytes(4 * 2**20)
+    bytes(length)

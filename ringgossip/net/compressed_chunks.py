@@ -5,18 +5,24 @@ compressed can pass it on unchanged, even if it no longer has the old version.
 """
 
 from collections import OrderedDict
-from threading import Lock
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from threading import Condition, Lock
 from typing import Protocol
 
-from ringgossip.content import planes
-from ringgossip.content.chunks import MIN_GAIN, compress
+from ringgossip._base.bounded import put_newest
+from ringgossip.content import encodings, floats
+from ringgossip.content.encodings import Effort
+from ringgossip.content.floats import ShiftSearch
 from ringgossip.net.reverse_deltas import ReverseDeltas
 from ringgossip.protocol.core import SendChunk
 
 _MAX_BYTES = 16 * 2**20
 _ENTRY_BYTES = 400  # the memory of an entry besides its chunk. The delta of one new line has only about 70.
+_MAX_SEARCHES = 256
 
-# root, index, hash of the delta base, whether it is byte planes, whether it was made from verified bytes
+# root, index, hash of the delta base, whether `floats.py` had its chance, whether the bytes were verified
 _Key = tuple[bytes, int, bytes, bool, bool]
 
 
@@ -32,19 +38,8 @@ class OlderChunks(Protocol):
         `related_only`, it is sought nowhere else.
         """
 
-
-def _encode(
-    chunk: SendChunk, content: memoryview, base: memoryview | None, frame: bytes | None
-) -> bytes | None:
-    """Return the smallest encoding that saves enough; `frame` is the cached zstd frame, if any."""
-    if not chunk.try_planes:
-        return frame or compress(content, base, chunk.least_gain)
-    limit = len(content) * (1 - max(chunk.least_gain, MIN_GAIN))
-    if frame is None and base is not None and planes.is_dense(content, base):
-        return planes.encode(content, base, limit) or compress(content, base, chunk.least_gain)
-    # A zstd frame finds sparse changes and moved data.
-    frame = frame or compress(content, base, chunk.least_gain)
-    return planes.encode(content, base, limit if frame is None else len(frame)) or frame
+    def find_neighbour(self, hash_: bytes, root: bytes, index: int, distance: int) -> memoryview | None:
+        """Return the chunk at this distance from the one that `find_chunk` finds with `related_only`."""
 
 
 class CompressedChunks:
@@ -53,19 +48,36 @@ class CompressedChunks:
     def __init__(self) -> None:
         self._known: OrderedDict[_Key, bytes] = OrderedDict()
         self._overwritten = ReverseDeltas()
+        self._searches: dict[bytes, ShiftSearch] = {}  # by root
         self._bytes = 0
         self._used = False
         self._lock = Lock()
+        self._in_work: set[tuple[bytes, int, bytes]] = set()
+        self._work_ended = Condition()
+
+    @contextmanager
+    def turn(self, chunk: SendChunk) -> Iterator[None]:
+        """Wait while another thread encodes this chunk. Workers request a new save at the same moment."""
+        key = chunk.root, chunk.index, chunk.base
+        with self._work_ended:
+            self._work_ended.wait_for(lambda: key not in self._in_work)
+            self._in_work.add(key)
+        try:
+            yield
+        finally:
+            with self._work_ended:
+                self._in_work.remove(key)
+                self._work_ended.notify_all()
 
     def get(self, chunk: SendChunk, *, is_verified: bool = True) -> bytes | None:
         """Return the cached compressed form of a chunk, unless the requester may get a smaller one."""
-        found = self._find(chunk, as_planes=True, is_verified=is_verified)
-        if found is not None or chunk.try_planes:
+        found = self._find(chunk, as_floats=True, is_verified=is_verified)
+        if found is not None or chunk.tries_floats:
             return found
-        return self._find(chunk, as_planes=False, is_verified=is_verified)
+        return self._find(chunk, as_floats=False, is_verified=is_verified)
 
-    def _find(self, chunk: SendChunk, as_planes: bool, is_verified: bool = True) -> bytes | None:
-        key = (chunk.root, chunk.index, chunk.base, as_planes, is_verified)
+    def _find(self, chunk: SendChunk, as_floats: bool, is_verified: bool = True) -> bytes | None:
+        key = (chunk.root, chunk.index, chunk.base, as_floats, is_verified)
         with self._lock:
             found = self._known.get(key)
             if found is not None:
@@ -87,23 +99,38 @@ class CompressedChunks:
 
             base = self._overwritten.rebuild(chunk.base, content, find) or find(chunk.base)
             unrelated = base is not None
-        made = _encode(chunk, content, base, self._find(chunk, as_planes=False))
+        made = self._encode(chunk, content, base, None if unrelated else older)
+        received = self._find(chunk, as_floats=False)  # A relay may lack the base of this one.
+        made = min(filter(None, (made, received)), key=len, default=None)
         if made is not None and not unrelated:  # The next requester may have no right to an unrelated base.
-            self.keep(chunk.root, chunk.index, chunk.base, made)
+            self._put((chunk.root, chunk.index, chunk.base, chunk.tries_floats, True), made)
         return made
 
-    def make_unverified(self, chunk: SendChunk, content: memoryview, base: memoryview) -> bytes | None:
+    def make_unverified(
+        self, chunk: SendChunk, content: memoryview, base: memoryview, older: OlderChunks
+    ) -> bytes | None:
         """Like `make`, from bytes that were not hashed. `get` returns the result only on request."""
-        made = _encode(chunk, content, base, self._find(chunk, as_planes=False, is_verified=False))
+        made = self._encode(chunk, content, base, older)
         if made is not None:
-            self.keep(chunk.root, chunk.index, chunk.base, made, is_verified=False)
+            self._put((chunk.root, chunk.index, chunk.base, chunk.tries_floats, False), made)
         return made
 
-    def keep(
-        self, root: bytes, index: int, base: bytes, compressed: bytes, *, is_verified: bool = True
-    ) -> None:
-        """Cache a compressed chunk for other requesters with the same delta `base`."""
-        key = (root, index, base, planes.is_planes(compressed), is_verified)
+    def _encode(
+        self, chunk: SendChunk, content: memoryview, base: memoryview | None, older: OlderChunks | None
+    ) -> bytes | None:
+        effort = Effort(chunk.least_gain, chunk.tries_floats, chunk.small_above)
+        if base is None:
+            return encodings.encode(content, None, effort)
+        with self._lock:
+            search = self._searches.pop(chunk.root, None) or ShiftSearch()
+            put_newest(self._searches, chunk.root, search, _MAX_SEARCHES)
+        return encodings.encode(content, _around(chunk, base, older), effort, search)
+
+    def keep(self, root: bytes, index: int, base: bytes, received: bytes) -> None:
+        """Cache a compressed chunk that has arrived, for requesters with the same delta `base`."""
+        self._put((root, index, base, floats.is_frame(received), True), received)
+
+    def _put(self, key: _Key, compressed: bytes) -> None:
         with self._lock:
             self._forget(key)
             self._known[key] = compressed
@@ -124,3 +151,16 @@ class CompressedChunks:
                 self._bytes = 0
             self._used = False
             return not self._known
+
+
+def _around(chunk: SendChunk, base: memoryview, older: OlderChunks | None) -> Callable[[int], memoryview]:
+    """Return the `floats.Older` of a base. Without `older`, it has no neighbours."""
+
+    @cache
+    def read(distance: int) -> memoryview:
+        if distance == 0:
+            return base
+        found = None if older is None else older.find_neighbour(chunk.base, chunk.root, chunk.index, distance)
+        return found or memoryview(b"")
+
+    return read

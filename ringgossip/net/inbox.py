@@ -12,9 +12,8 @@ from typing import Protocol
 
 import trio
 
-from ringgossip.content import planes
 from ringgossip.content.chunk_spans import SpanDamaged
-from ringgossip.content.chunks import looks_compressed
+from ringgossip.content.encodings import looks_encoded
 from ringgossip.identity import PeerId
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
@@ -199,7 +198,7 @@ class Inbox:
         """Verify and write a body, in a thread; cache it if it arrived compressed."""
         good = self._writer.verify_and_write(root, index, data, hash_)
         question = self._asked.get(request)
-        if good and question is not None and (looks_compressed(data) or planes.is_planes(data)):
+        if good and question is not None and looks_encoded(data):
             self.compressed.keep(root, index, question.base_of(index), bytes(data))
         return good
 

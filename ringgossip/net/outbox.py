@@ -131,24 +131,31 @@ class Outbox:
     def _load(self, body: Body, into: memoryview) -> memoryview:
         """Read a chunk, and compress it if that is wanted; in a thread."""
         chunk = body.chunk
-        if not chunk.compress and self._reader.read_fresh(chunk.root, chunk.index, into):
+        if chunk.compress:
+            with self._compressed.turn(chunk):
+                return self._load_compressed(body, into)
+        if self._reader.read_fresh(chunk.root, chunk.index, into):
             return into
         if chunk.count > 1:
             self._reader.read_span(chunk.root, chunk.index, into)
             return into
-        compressed = self._compressed.get(chunk) if chunk.compress else None
-        if compressed is None and chunk.compress and (fresh := self._fresh_delta(chunk, into)) is not None:
-            body.length = len(fresh)
-            return fresh
+        return self._load_verified(body, into)
+
+    def _load_verified(self, body: Body, into: memoryview) -> memoryview:
+        chunk = body.chunk
+        content = self._reader.read_chunk(chunk.root, chunk.index, into)
+        if len(content) != chunk.length:
+            body.problem = f"has {len(content)} bytes, not {chunk.length}"
+        return content
+
+    def _load_compressed(self, body: Body, into: memoryview) -> memoryview:
+        chunk = body.chunk
+        compressed = self._compressed.get(chunk) or self._fresh_delta(chunk, into)
         if compressed is None:
-            content = self._reader.read_chunk(chunk.root, chunk.index, into)
-            if len(content) != chunk.length:
-                body.problem = f"has {len(content)} bytes, not {chunk.length}"
+            content = self._load_verified(body, into)
+            if body.problem is not None:
                 return content
-            if chunk.compress:
-                compressed = self._compressed.make(chunk, content, self._reader)
-            if compressed is None:
-                return content
+            compressed = self._compressed.make(chunk, content, self._reader) or content
         body.length = len(compressed)
         return memoryview(compressed)
 
@@ -163,7 +170,7 @@ class Outbox:
             base = self._reader.read_base(chunk.root, chunk.index, chunk.base)
             if base is None or not self._reader.read_fresh(chunk.root, chunk.index, into):
                 return None
-            delta = self._compressed.make_unverified(chunk, into, base)
+            delta = self._compressed.make_unverified(chunk, into, base, self._reader)
         return into if delta is None else memoryview(delta)
 
     def give_back(self, body: Body) -> None:

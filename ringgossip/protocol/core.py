@@ -169,8 +169,8 @@ class SendChunk:
     is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too. With
     `related_only`, the peer may not read everything: seek the base only in versions related to `root`.
 
-    Byte planes that are already encoded may be sent instead. With `try_planes`, the link is also slow enough
-    to encode them.
+    With `tries_floats`, it is sent in the encoding of `content/floats.py` if that is smaller, and in its
+    small mode if the fast one would leave more than the share `small_above`.
 
     With a `count` above 1 the body is an uncompressed span (`content/chunk_spans.py`) of `length` bytes.
     """
@@ -184,7 +184,8 @@ class SendChunk:
     base: bytes = b""
     least_gain: float = 0.0
     related_only: bool = False
-    try_planes: bool = False
+    tries_floats: bool = False
+    small_above: float = 1.0
     keep_base: bool = False  # Backup holders will name this base after the store has dropped it.
     count: int = 1
 

@@ -529,6 +529,14 @@ class Store:
                 return self.read_chunk(root, index)
         return None
 
+    def find_neighbour(self, hash_: bytes, root: bytes, index: int, distance: int) -> memoryview | None:
+        """Return the chunk at this distance from the one that `find_chunk` finds with `related_only`."""
+        for other in self._holdings.table.other_versions(root):
+            if self._holdings.manifests.has_chunk(other, index, hash_):
+                with contextlib.suppress(StoreError):
+                    return self.read_chunk(other, index + distance)
+        return None
+
     def pages(self, root: bytes, positions: Iterable[tuple[int, int]]) -> list[bytes]:
         """Return manifest pages `(level, index)`; raises `ChunkMissing` when one is not here."""
         wanted = list(positions)

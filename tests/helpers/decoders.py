@@ -32,7 +32,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     """Return the table. A cluster authority is created in the empty `folder`."""
     from ringgossip.api.event_messages import unpack_event
     from ringgossip.bucket import layout, patches
-    from ringgossip.content import chunks, planes, sidecars
+    from ringgossip.content import chunks, floats, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes
     from ringgossip.content.record import ArtifactKey, unpack_record
@@ -173,12 +173,12 @@ def decoders(folder: Path) -> dict[str, Decoder]:
         lambda data: chunks.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
     )
     noise = memoryview(hashlib.shake_128().digest(len(chunk)))
-    halves, singles = (bytes(b * (i % n > 0) for i, b in enumerate(noise)) for n in (2, 4))
-    bodies = [planes.encode(memoryview(each), noise, len(chunk)) for each in (halves, singles, noise, chunk)]
-    found["byte planes"] = Decoder(
-        lambda data: planes.decode(memoryview(data), len(chunk), noise),
+    changed = bytes(byte ^ (at % 9 == 0) for at, byte in enumerate(noise))
+    layouts = floats.Layout(2, 1), floats.Layout(4, 0)
+    found["floats"] = Decoder(
+        lambda data: floats.decode(memoryview(data), len(chunk), lambda _: noise),
         PeerMisbehaved,
-        tuple(filter(None, bodies)),
+        tuple(floats.pack(changed, mode, layout, noise) for mode in floats.Mode for layout in layouts),
     )
     return found
 

@@ -2,6 +2,8 @@
 
 import numpy
 
+from ringgossip.content import floats
+
 
 def versions(length: int, width: int = 4, step: float = 1e-6) -> tuple[bytes, bytes]:
     """Return `length` bytes of fp32 (`width` 4) or bf16 (2) weights, and the same after noise of `step`."""
@@ -12,3 +14,18 @@ def versions(length: int, width: int = 4, step: float = 1e-6) -> tuple[bytes, by
         return values.astype("<f4").view("u1").reshape(-1, 4)[:, 4 - width :].tobytes()[:length]
 
     return packed(old), packed(old + draw.normal(0, step, count))
+
+
+def around(old: bytes, chunk_size: int, index: int = 0) -> floats.Older:
+    """Return a reader of the chunks of `old` around chunk `index`."""
+
+    def read(distance: int) -> bytes:
+        start = (index + distance) * chunk_size
+        return old[start : start + chunk_size] if start >= 0 else b""
+
+    return read
+
+
+def mode_of(body: bytes) -> floats.Mode | None:
+    """Return the mode of a frame of floats; None for any other body."""
+    return floats.Mode(body[3]) if floats.is_frame(body) else None

@@ -3,21 +3,23 @@
 import io
 import random
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 
 import pytest
 
-from ringgossip.content import chunks, planes
+from ringgossip.content import chunks
+from ringgossip.content.floats import Mode
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
-from ringgossip.net.outbox import Outbox
+from ringgossip.net.outbox import Body, Outbox
 from ringgossip.protocol.core import SendChunk
-from tests.helpers.floats import versions
+from tests.helpers.floats import mode_of, versions
 
 MIB = 2**20
-FAST_LINK = SendChunk(bytes(16), 1, bytes(32), 0, MIB, compress=True, base=b"b" * 32)
-SLOW_LINK = replace(FAST_LINK, try_planes=True)
+ZSTD = SendChunk(bytes(16), 1, bytes(32), 0, MIB, compress=True, base=b"b" * 32)
+FLOATS = replace(ZSTD, tries_floats=True, small_above=0.1)
 
 
 @dataclass
@@ -28,67 +30,88 @@ class Older:
     def find_chunk(self, hash_: bytes, root: bytes, index: int, related_only: bool = False):
         return None if self.base is None or (related_only and not self.related) else memoryview(self.base)
 
+    def find_neighbour(self, hash_: bytes, root: bytes, index: int, distance: int) -> None:
+        return None
+
 
 def sent(chunk: SendChunk, new: bytes, older: Older, cache: CompressedChunks | None = None) -> bytes:
     cache = cache or CompressedChunks()
     return cache.get(chunk) or cache.make(chunk, memoryview(new), older) or new
 
 
-def test_cached_planes_also_go_to_fast_links() -> None:
+def test_cached_floats_also_go_to_other_links() -> None:
     (old, new), cache = versions(MIB), CompressedChunks()
-    frame = sent(FAST_LINK, new, Older(old), cache)
-    body = sent(SLOW_LINK, new, Older(old), cache)
-    assert chunks.looks_compressed(memoryview(frame)) and planes.is_xor(body)
-    assert cache.get(FAST_LINK) == cache.get(SLOW_LINK) == body
+    frame = sent(ZSTD, new, Older(old), cache)
+    body = sent(FLOATS, new, Older(old), cache)
+    assert chunks.looks_compressed(memoryview(frame)) and mode_of(body) is Mode.SMALL
+    assert cache.get(ZSTD) == cache.get(FLOATS) == body
 
 
-def test_planes_against_an_unrelated_base_are_not_cached() -> None:
+def test_floats_against_an_unrelated_base_are_not_cached() -> None:
     (old, new), cache = versions(MIB), CompressedChunks()
-    assert planes.is_xor(sent(SLOW_LINK, new, Older(old, related=False), cache))
-    assert not planes.is_xor(sent(replace(SLOW_LINK, related_only=True), new, Older(old, False), cache))
+    assert mode_of(sent(FLOATS, new, Older(old, related=False), cache)) is Mode.SMALL
+    assert mode_of(sent(replace(FLOATS, related_only=True), new, Older(old, False), cache)) is Mode.ALONE
 
 
 @pytest.mark.parametrize("moved", [0, 8, 100_000])
 @pytest.mark.parametrize("changes", [100, 30_000])
-def test_sparse_update_is_never_larger_with_planes(changes: int, moved: int) -> None:
+def test_sparse_update_is_never_larger_with_floats(changes: int, moved: int) -> None:
     old, draw = versions(MIB)[0], random.Random(0)
     new = bytearray(bytes(moved) + old)[:MIB]
     for at in draw.sample(range(0, MIB, 4), changes):
         new[at : at + 4] = draw.randbytes(4)
     cache = CompressedChunks()
-    frame = sent(FAST_LINK, bytes(new), Older(old), cache)
-    assert len(sent(SLOW_LINK, bytes(new), Older(old))) <= len(frame) < MIB / 2
-    assert len(sent(SLOW_LINK, bytes(new), Older(None), cache)) <= len(frame), "a relay without the base"
+    frame = sent(ZSTD, bytes(new), Older(old), cache)
+    assert len(sent(FLOATS, bytes(new), Older(old))) <= len(frame) < MIB / 2
+    assert len(sent(FLOATS, bytes(new), Older(None), cache)) <= len(frame), "a relay without the base"
 
 
 @pytest.mark.parametrize("width", [2, 4])
 def test_dense_update_is_not_first_made_as_a_frame(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = versions(MIB, width, step=1e-4)
-    monkeypatch.setattr("ringgossip.net.compressed_chunks.compress", None)
-    assert planes.is_xor(sent(SLOW_LINK, new, Older(old)))
+    monkeypatch.setattr("ringgossip.content.encodings.compress", None)
+    assert mode_of(sent(FLOATS, new, Older(old))) is Mode.SMALL
 
 
 @pytest.mark.parametrize("width", [2, 4])
 def test_moved_weights_beside_dense_ones_are_still_found(width: int) -> None:
     old, new = versions(MIB, width, step=1e-4)
     mixed = new[: MIB // 3] + old[MIB // 3 - 8192 : -8192]
-    assert len(sent(SLOW_LINK, mixed, Older(old))) < MIB / 3
+    assert len(sent(FLOATS, mixed, Older(old))) < MIB / 3
 
 
-@pytest.mark.parametrize("start", [b"RGP\x04", bytes.fromhex("28b52ffd")])
+@pytest.mark.parametrize("start", [b"RGF\x01", bytes.fromhex("28b52ffd")])
 def test_cached_chunk_that_only_looks_encoded_is_sent_intact(start: bytes) -> None:
     content, cache = start + random.Random(0).randbytes(MIB - 4), CompressedChunks()
-    cache.keep(FAST_LINK.root, 0, FAST_LINK.base, content)
+    cache.keep(ZSTD.root, 0, ZSTD.base, content)
     workers = SimpleNamespace(submit=lambda work, done, failed: done(work()))
     outbox = Outbox(None, workers, BufferPool(2 * MIB), lambda: None, cache)
-    outbox.add(FAST_LINK)
+    outbox.add(ZSTD)
     assert bytes(outbox.take().data) == content
+
+
+def test_requests_at_one_moment_share_an_encoding() -> None:
+    old, new = versions(MIB)
+    reads = []
+
+    class Reader(Older):
+        def is_fresh(self, root: bytes) -> bool:
+            return False
+
+        def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
+            reads.append(index)
+            return memoryview(new)
+
+    outbox = Outbox(Reader(old), None, BufferPool(MIB), lambda: None, CompressedChunks())
+    with ThreadPoolExecutor(8) as threads:
+        bodies = set(threads.map(lambda _: bytes(outbox.read(Body(FLOATS, MIB), memoryview(b""))), range(8)))
+    assert reads == [0] and list(map(mode_of, bodies)) == [Mode.SMALL]
 
 
 def test_span_that_only_looks_encoded_is_not_taken_for_its_first_chunk() -> None:
     cache = CompressedChunks()
-    cache.keep(FAST_LINK.root, 0, FAST_LINK.base, bytes.fromhex("28b52ffd") + bytes(FAST_LINK.length))
-    assert cache.get(FAST_LINK) is None
+    cache.keep(ZSTD.root, 0, ZSTD.base, bytes.fromhex("28b52ffd") + bytes(ZSTD.length))
+    assert cache.get(ZSTD) is None
 
 
 @pytest.fixture(scope="module")
@@ -131,5 +154,5 @@ def files(checkpoints: list[dict], dtype: str, form: str) -> Iterator[bytes]:
 @pytest.mark.slow
 def test_share_of_a_checkpoint_that_is_sent(checkpoints: list[dict], dtype: str, limits: tuple, form: str):
     saved = list(files(checkpoints, dtype, form))
-    shares = [len(sent(SLOW_LINK, new, Older(old))) / len(new) for old, new in zip([None, *saved], saved)]
+    shares = [len(sent(FLOATS, new, Older(old))) / len(new) for old, new in zip([None, *saved], saved)]
     assert all(share <= limit for share, limit in zip(shares, limits, strict=True)), shares

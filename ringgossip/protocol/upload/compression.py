@@ -5,11 +5,11 @@ used for each content only while its chunks shrink. Otherwise a single chunk is 
 Deltas against the receiver's older chunks are tracked separately: model weights barely compress, but two
 versions of them have much in common.
 
-Weights shrink by 7 % in fp32 and by a fifth in bf16, but compressing them doubles the CPU cost of sending a
+With zstd, weights shrink by 7 % in fp32 and by a fifth in bf16, but that doubles the CPU cost of sending a
 model. Small gains are therefore taken only on a slow link, or under a byte budget.
 
-Byte planes (`content/planes.py`) shrink weights much further, but are slower to encode. They are tried only
-on a link that is known to be slower than their encoder.
+`content/floats.py` shrinks weights much further, and its fast mode outruns zstd. Its small mode is for chunks
+that would spend longer on the link than in that encoder.
 """
 
 import math
@@ -28,14 +28,14 @@ from ringgossip.protocol.upload.link_speed import SMALL_CHUNK
 from ringgossip.wire.messages import Page
 
 _Key = tuple[PeerId, int, int]  # identifies a granted chunk: (peer, request number, chunk index)
-# Key of the compression statistics: (content root, whether sent as deltas, required saving, byte planes).
+# Key of the compression statistics: (content root, whether sent as deltas, required saving, as floats).
 _Content = tuple[bytes, bool, float, bool]
 
 _MAX_RATE = 1e9  # bytes per second; bounds a sample in which the socket was never full
 _SMALL_TRANSFER = 4 * 2**20  # bytes; compressing them takes 20 ms
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
-# It is also below the speed at which one core encodes byte planes.
 SLOW_LINE = 50e6
+_SMALL_MODE_RATE = 200e6  # bytes per second that one core encodes in the small mode of `content/floats.py`
 # A link that our CPU kept idle seems infinitely fast. One such sample must not outweigh several slow ones.
 _MAX_SAMPLE_RATE = 1.5 * SLOW_LINE
 # The fraction of a chunk that compression must save on a fast link. Games shrink by more than this, and model
@@ -109,6 +109,13 @@ def least_gain(rate: float, metered: bool) -> float:
     return 0.0 if metered or is_slow(rate) else _LARGE_GAIN
 
 
+def small_above(rate: float, metered: bool) -> float:
+    """Return the share of a chunk from which the small mode finishes first. Arguments as in `least_gain`."""
+    if metered:
+        return 0.0
+    return rate / _SMALL_MODE_RATE if is_slow(rate) else 1.0
+
+
 def is_slow(rate: float) -> bool:
     """Return whether a link is known to be slow; `rate` is 0 while it is unknown."""
     return 0.0 < rate < SLOW_LINE
@@ -149,15 +156,15 @@ class Compression:
         wanted: bool,
         has_base: bool,
         least: float = 0.0,
-        planes: bool = False,
+        floats: bool = False,
     ) -> tuple[bool, int]:
         """Return whether to compress a chunk, and its expected size on the wire.
 
-        `least` is the result of `least_gain`. `planes`: byte planes would be tried too.
+        `least` is the result of `least_gain`. `floats`: `content/floats.py` would be tried too.
         """
         if not wanted:
             return False, length
-        content = (root, has_base, least, planes)
+        content = (root, has_base, least, floats)
         gain = self._gains.get(content)
         if gain is None:
             first = _DELTA_COOLDOWN if has_base else _FIRST_COOLDOWN
@@ -171,6 +178,14 @@ class Compression:
         expected = max(1, int(length * gain.share)) if tried else length
         self._granted[key] = _Granted(content, length, expected, tried)
         return tried, expected
+
+    def is_float_delta(self, key: _Key) -> bool:
+        """Return whether a granted chunk is tried as a difference of numbers."""
+        granted = self._granted.get(key)
+        if granted is None or not granted.tried:
+            return False
+        _, has_base, _, floats = granted.content
+        return has_base and floats
 
     def raw_followers(self, key: _Key) -> float:
         """Return how many chunks may follow this uncompressed one before compression is tried again."""

@@ -44,7 +44,7 @@ from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account
-from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain, pays_off
+from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain, pays_off, small_above
 from ringgossip.protocol.upload.referrals import Referrals
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.protocol.upload.upload_queue import (
@@ -157,6 +157,11 @@ _LAST_SENT = 64  # contents per peer for which sent bytes are remembered
 _BITMAP = 900_000  # maximum bitmap bytes per `Have`
 # Estimated bytes of a manifest page sent as a delta; it is charged before the page is read.
 _PAGE_DELTA_BYTES = 4096
+
+
+def _may_have_weights(record: Record) -> bool:
+    """Return whether a version is a finished file. Databases and logs are left to zstd."""
+    return not KINDS[record.kind].live
 
 
 class Serving:
@@ -460,8 +465,9 @@ class Serving:
         if self._is_outside(requester.peer):
             self._abroad[requester.peer] = requester
         rate = self._rate_to(requester)
-        least = least_gain(rate, metered=self.account.left() is not None)
-        try_planes = wanted.compressed and is_slow(rate)
+        is_metered = self.account.left() is not None
+        least = least_gain(rate, is_metered)
+        tries_floats = _may_have_weights(record) or (is_slow(rate) and not KINDS[record.kind].has_games)
         compress, expected = self._compression.grant(
             (requester.peer, *slot),
             wanted.root,
@@ -469,7 +475,7 @@ class Serving:
             self._should_compress(requester, wanted, record),
             bool(wanted.base),
             least,
-            try_planes,
+            tries_floats,
         )
         span = [wanted] if compress else self._take_span(requester, wanted, record.chunk_size)
         length = sum(member.length for member in span)
@@ -483,7 +489,14 @@ class Serving:
         if compress:
             related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
             send = SendChunk(
-                *chunk, True, wanted.base, least, related_only, try_planes, self._has_late_holders(record)
+                *chunk,
+                compress=True,
+                base=wanted.base,
+                least_gain=least,
+                related_only=related_only,
+                tries_floats=tries_floats,
+                small_above=small_above(rate, is_metered),
+                keep_base=self._has_late_holders(record),
             )
         else:
             send = SendChunk(*chunk, count=len(span))
@@ -516,18 +529,20 @@ class Serving:
     def _should_compress(self, requester: Requester, wanted: QueuedChunk, record: Record) -> bool:
         limits = self._bucket.rate, requester.bucket.rate, self.account.left()
         return wanted.compressed and pays_off(
-            is_fast=self._is_fast(requester, wanted),
+            is_fast=self._is_fast(requester, wanted, record),
             is_priced=any(limit is not None for limit in limits) or self._is_outside(requester.peer),
             has_base=bool(wanted.base),
             chunk_size=record.chunk_size,
             sent=requester.sent.get(wanted.root, 0),
         )
 
-    def _is_fast(self, requester: Requester, wanted: QueuedChunk) -> bool:
+    def _is_fast(self, requester: Requester, wanted: QueuedChunk, record: Record) -> bool:
         if is_slow(requester.line.meter.rate):
             return False  # A measurement outweighs a guess.
         if wanted.base and self._lag.slack:
             return False  # To a busy sender even 1 Gbit/s seems fast, and a delta may save nearly all.
+        if wanted.base and _may_have_weights(record) and requester.speed.is_on_trial:
+            return False  # A wrong guess would send more than the whole delta has.
         return requester.speed.is_fast
 
     def _charge(self, requester: Requester, length: int, now: float) -> Out:
@@ -617,11 +632,12 @@ class Serving:
         requester = self._requesters.get(peer)
         if requester is None:
             return self._grant(now)
+        is_float_delta = self._compression.is_float_delta((peer, request, index))
         more, saved = self._compression.left((peer, request, index), length)
         self.chunk_bytes_not_sent += saved
         out = self._charge(requester, more, now) if more else []
         if seconds:
-            self._measure(requester, length, saved, seconds, now)
+            self._measure(requester, length, saved, seconds, now, may_guess=not is_float_delta)
         _, root = requester.granted.get((request, index), (0, b""))
         put_newest(requester.sent, root, requester.sent.pop(root, 0) + length + saved, _LAST_SENT)
         self._settle(requester, request, index)
@@ -632,10 +648,13 @@ class Serving:
         requester.meter.add(length + saved, now)
         return out + self._grant(now)
 
-    def _measure(self, requester: Requester, length: int, saved: int, seconds: float, now: float) -> None:
+    def _measure(
+        self, requester: Requester, length: int, saved: int, seconds: float, now: float, *, may_guess: bool
+    ) -> None:
         lagging = self._lag.slack > 0
         requester.line.moved(length, seconds, now, lagging)
-        guesses = requester.speed.guesses(is_local=requester.rtt < LOCAL_RTT, length=length, saved=saved)
+        is_local = requester.rtt < LOCAL_RTT
+        guesses = may_guess and requester.speed.guesses(is_local=is_local, length=length, saved=saved)
         elapsed = now - requester.measured_at
         waited = seconds if guesses else max(seconds, elapsed)
         requester.speed.add(length, waited, lagging, guesses, elapsed)

@@ -1,8 +1,10 @@
 """Decode a chunk or a span that has arrived, verify it, and write it to its partial file."""
 
-from ringgossip.content import planes
+from functools import cache
+
+from ringgossip.content import encodings, floats
 from ringgossip.content.chunk_spans import SpanDamaged, chunks_in_body, split_span
-from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
+from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.files.disk import ChunkMissing
 from ringgossip.storage.holdings import Holdings
@@ -23,19 +25,26 @@ def write_chunk(
         return False
     if len(data) == partial.length(index):
         return _write_valid(partial, index, data)
+    try:
+        return _write_encoded(holdings, partial, index, data)
+    except floats.OtherBase:
+        return None
+
+
+def _write_encoded(holdings: Holdings, partial: Partial, index: int, frame: memoryview) -> bool | None:
     # In an in-place update the file usually holds the base chunk, so one read serves both purposes.
     base = holdings.manifests.cached(partial.base)
-    if base is not None and partial.began_with(base, index):
+    if base is not None and partial.began_with(base, index) and encodings.distances(frame) == (0,):
         old = partial.old_chunk(index)
-        right = _write_valid(partial, index, _unpack(partial, index, data, memoryview(old)), old)
+        right = _write_valid(partial, index, _unpack(partial, index, frame, lambda _: old), old)
         if right or hash_bytes(old) == base.chunk_hash(index):
             return right
     try:
-        older = _older_chunk(holdings, partial.base, index)
+        chunk = _unpack(partial, index, frame, _older(holdings, partial.base, index))
     except StoreError:
         # The chunk is then requested again without a base, and may well come compressed.
-        return _write_valid(partial, index, _unpack(partial, index, data, None)) or None
-    return _write_valid(partial, index, _unpack(partial, index, data, older))
+        return _write_valid(partial, index, _unpack(partial, index, frame, None)) or None
+    return _write_valid(partial, index, chunk)
 
 
 def _write_span(partial: Partial, first: int, span: memoryview, hashes: bytes | None) -> bool:
@@ -55,8 +64,8 @@ def _write_span(partial: Partial, first: int, span: memoryview, hashes: bytes | 
     return True
 
 
-def _older_chunk(holdings: Holdings, base: bytes, index: int) -> memoryview | None:
-    """Return the delta base for chunk `index`; None if there is no base or it has no such chunk."""
+def _older(holdings: Holdings, base: bytes, index: int) -> floats.Older | None:
+    """Return a reader of the delta base around chunk `index`; None if there is none, or it is too short."""
     if not base:
         return None
     manifest = holdings.manifests.get(base)
@@ -64,19 +73,28 @@ def _older_chunk(holdings: Holdings, base: bytes, index: int) -> memoryview | No
         raise ChunkMissing("the older version is gone")
     if index >= manifest.chunk_count:
         return None
-    older = memoryview(bytearray(chunk_length(index, manifest.size, manifest.chunk_size)))
-    holdings.reader.read(base, index, older)
-    return older
+
+    @cache
+    def read(distance: int) -> memoryview:
+        if not 0 <= index + distance < manifest.chunk_count:
+            return memoryview(b"")
+        chunk = memoryview(bytearray(chunk_length(index + distance, manifest.size, manifest.chunk_size)))
+        holdings.reader.read(base, index + distance, chunk)
+        return chunk
+
+    return read
 
 
-def _unpack(partial: Partial, index: int, frame: memoryview, older: memoryview | None) -> memoryview | None:
-    """Decompress a chunk, with `older` as its delta base; return None if the frame is invalid."""
+def _unpack(partial: Partial, index: int, frame: memoryview, older: floats.Older | None) -> memoryview | None:
+    """Decode a chunk; return None if the frame is invalid. Raises `OtherBase`, and what `older` raises."""
     length = partial.length(index)
-    # A sender uses XOR only where it beats the other encodings, so its base is worth keeping at any ratio.
-    partial.patched |= older is not None and (_MIN_DELTA_RATIO * len(frame) < length or planes.is_xor(frame))
-    decode = planes.decode if planes.is_planes(frame) else decompress
+    if older is not None and encodings.distances(frame):
+        # A sender subtracts only where that beats the other encodings, so its base is worth keeping.
+        partial.patched |= floats.is_frame(frame) or _MIN_DELTA_RATIO * len(frame) < length
     try:
-        return memoryview(decode(frame, length, older))
+        return encodings.decode(frame, length, older)
+    except floats.OtherBase:
+        raise
     except PeerMisbehaved:
         return None
 

@@ -123,14 +123,25 @@ def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
     assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
 
 
-def test_planes_are_tried_only_on_a_slow_link() -> None:
-    def tries(**more) -> bool:
+def test_small_mode_is_for_slow_or_metered_links() -> None:
+    def small_above(**more) -> float:
         [chunk] = granted(ask(serving(**more), request=1, indices=(0,), compressed=True))
-        return chunk.try_planes
+        return chunk.small_above
 
-    assert tries(rate=SLOW_LINE / 2)
-    assert not tries(rate=2 * SLOW_LINE) and not tries()
-    assert not tries(budget=Budget(send_bytes_per_day=10**12))
+    assert small_above() == small_above(rate=2 * SLOW_LINE) == 1
+    assert 0 < small_above(rate=SLOW_LINE / 20) < small_above(rate=SLOW_LINE / 2) < 1
+    assert small_above(budget=Budget(send_bytes_per_day=10**12)) == 0
+
+
+def test_weights_are_tried_as_floats_on_any_link_and_games_on_none() -> None:
+    def tries(record, **more) -> bool:
+        machine = serving(**more)
+        machine._inventory.add(record)
+        [chunk] = granted(machine.receive(GetChunks(1, record.root, (0,), 2, True, b""), A, LinkId(1), 0.0))
+        return chunk.tries_floats
+
+    assert tries(Origin().record(manifest_of(4, "weights"), "net.pt", "models"))
+    assert not tries(RECORD, rate=SLOW_LINE / 2)
 
 
 def test_short_last_chunk_starts_no_cooldown() -> None:

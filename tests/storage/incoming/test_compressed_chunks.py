@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content import chunks, planes
+from ringgossip.content import chunks, floats
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.store import Store
-from tests.helpers.floats import versions
+from tests.helpers.floats import around, versions
 from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
 OLD = content(2 * MIB + 1000)
@@ -127,10 +127,25 @@ def test_base_of_a_dense_update_is_kept_to_serve_the_delta(store: Store) -> None
     assert store.older(record) is not None
     store.begin_partial(record, manifest, first.root)
     for index in range(4):
-        body = planes.encode(*(memoryview(data)[index * MIB :][:MIB] for data in (new, old)), MIB)
-        assert body is not None and len(body) > MIB / 4
+        body = floats.encode(memoryview(new)[index * MIB :][:MIB], around(old, MIB, index)).frame
+        assert len(body) > MIB / 4
         assert store.verify_and_write(record.root, index, memoryview(body[:-1]), None) is False
         assert store.verify_and_write(record.root, index, memoryview(body), None)
     assert store.finalise(record).read_bytes() == new
     store.drop(first)
     assert store.find_chunk(hash_bytes(old[:MIB]), record.root, 0, True) == old[:MIB]
+
+
+def test_shifted_delta_needs_the_same_neighbour(store: Store) -> None:
+    old, new = versions(3 * MIB)
+    first, _ = receive(store, old)
+    new = new[192:]
+    manifest = manifest_of(new)
+    record = record_of(manifest, sequence=2)
+    store.reserve(record)
+    store.begin_partial(record, manifest, first.root)
+    for senders, verdict in ((old[:MIB] + old[::-1], None), (old, True)):
+        frame = floats.encode(memoryview(new)[:MIB], around(senders, MIB)).frame
+        assert len(frame) < MIB / 2
+        assert store.verify_and_write(record.root, 0, memoryview(frame), None) is verdict
+    assert store.find_neighbour(hash_bytes(old[:MIB]), record.root, 0, -1) is None

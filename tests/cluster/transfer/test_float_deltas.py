@@ -1,4 +1,4 @@
-"""Byte planes between real peers on slow links, also with the last release."""
+"""Deltas of weights between real peers on slow links."""
 
 from pathlib import Path
 

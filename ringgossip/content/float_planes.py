@@ -1,0 +1,180 @@
+"""The arithmetic of `floats.py`: turn arrays of numbers into byte planes, and back. Importing it loads numpy.
+
+Floats of one sign sort like their bit patterns, so a training step is a small difference of integers. Zigzag
+coding maps the differences 0, -1, 1, -2 to 0, 1, 2, 3, whose high bytes are zero. *Plane* `i` has byte `i` of
+each number. That separates the predictable bytes from the noise, and each plane gets its own Huffman table.
+
+    numbers  = one byte: how many planes follow | the planes; those left out are zero
+    changes  = four bytes: how many have changed | numbers: the gaps between them | numbers: by how much
+             | four bytes: all ones | numbers: every difference
+
+A step moves a small weight by more units than a large one. So `Mode.SMALL` sorts the positions by the old
+number's exponent, which both sides know, and has one `changes` for each group.
+"""
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any, Final
+
+import numpy
+from numpy.typing import NDArray
+
+from ringgossip.errors import PeerMisbehaved
+
+_Array = NDArray[Any]
+_Bytes = bytes | memoryview
+
+_DENSE: Final = 2**32 - 1
+_GAP_WIDTH: Final = 4
+_MIN_GROUP: Final = 4096  # Fewer numbers do not pay for Huffman tables of their own.
+
+
+# --- writing --------------------------------------------------------------------------------------
+# Each function yields pieces, which the caller compresses one by one.
+
+
+def write_alone(new: _Bytes, width: int) -> Iterator[bytes]:
+    """Encode numbers without a base. Moving the sign to the lowest bit lets the exponent fill a byte."""
+    return _write_numbers(_rotated(_array(new, width), 1))
+
+
+def write_changes(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
+    """Encode the differences in their order."""
+    return _write_differences(_array(new, width) - _array(old, width))
+
+
+def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
+    """Encode the differences by exponent."""
+    base = _array(old, width)
+    order, cuts = _by_exponent(base)
+    differences = (_array(new, width) - base).take(order)
+    for start, end in pairwise(cuts):
+        yield from _write_differences(differences[start:end])
+
+
+def _write_differences(differences: _Array) -> Iterator[bytes]:
+    is_changed = differences != 0
+    count = int(numpy.count_nonzero(is_changed))
+    if 2 * count > len(differences):
+        yield from _write_numbers(_zigzag(differences), _DENSE.to_bytes(4, "little"))
+        return
+    # A Huffman code spends at least a bit on each number, also on an unchanged one.
+    positions = numpy.flatnonzero(is_changed)
+    gaps = positions.astype("<u4")
+    gaps[1:] -= gaps[:-1] + 1
+    yield from _write_numbers(gaps, count.to_bytes(4, "little"))
+    yield from _write_numbers(_zigzag(differences.take(positions)))
+
+
+def _write_numbers(numbers: _Array, prefix: bytes = b"") -> Iterator[bytes]:
+    count = (int(numbers.max(initial=0)).bit_length() + 7) // 8
+    yield prefix + bytes([count])
+    for plane in range(count):
+        yield (numbers >> 8 * plane if plane else numbers).astype("u1").tobytes()
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+class Planes:
+    """Reads what the functions above have written. Raises `PeerMisbehaved` for anything else."""
+
+    def __init__(self, pieces: bytes, width: int) -> None:
+        self._rest = memoryview(pieces)
+        self._width = width
+
+    def read_alone(self, length: int) -> memoryview:
+        """Undo `write_alone`, for `length` bytes of numbers."""
+        numbers = self._numbers(length // self._width, self._width)
+        return self._finish(_rotated(numbers, 8 * self._width - 1))
+
+    def read_changes(self, old: _Bytes) -> memoryview:
+        """Undo `write_changes`."""
+        numbers = _array(old, self._width).copy()
+        positions, differences = self._differences(len(numbers))
+        numbers[positions] += differences
+        return self._finish(numbers)
+
+    def read_grouped(self, old: _Bytes) -> memoryview:
+        """Undo `write_grouped`."""
+        numbers = _array(old, self._width).copy()
+        order, cuts = _by_exponent(numbers)
+        for start, end in pairwise(cuts):
+            positions, differences = self._differences(end - start)
+            changed = order[start:end][positions]
+            numbers[changed] = numbers.take(changed) + differences
+        return self._finish(numbers)
+
+    def _differences(self, total: int) -> tuple[_Array | slice, _Array]:
+        """Return which of the next `total` numbers have changed, and by how much."""
+        count = int.from_bytes(self._take(4), "little")
+        if count == _DENSE:
+            return slice(None), _unzigzag(self._numbers(total, self._width))
+        if count > total:
+            raise PeerMisbehaved("sent more changes than a chunk has numbers")
+        positions = self._numbers(count, _GAP_WIDTH).astype("i8")
+        positions[1:] += 1
+        positions.cumsum(out=positions)
+        if count and positions[-1] >= total:
+            raise PeerMisbehaved("sent a change beyond the end of its chunk")
+        return positions, _unzigzag(self._numbers(count, self._width))
+
+    def _numbers(self, count: int, width: int) -> _Array:
+        planes = self._take(1)[0]
+        if planes > width:
+            raise PeerMisbehaved("sent numbers that are too wide")
+        numbers = numpy.zeros(count, f"<u{width}")
+        for plane in range(planes):
+            digits = numpy.frombuffer(self._take(count), "u1").astype(numbers.dtype)
+            digits <<= 8 * plane
+            numbers |= digits
+        return numbers
+
+    def _take(self, length: int) -> memoryview:
+        if length > len(self._rest):
+            raise PeerMisbehaved("sent too few numbers for a chunk")
+        taken = self._rest[:length]
+        self._rest = self._rest[length:]
+        return taken
+
+    def _finish(self, numbers: _Array) -> memoryview:
+        if self._rest:
+            raise PeerMisbehaved("sent too many numbers for a chunk")
+        return numbers.view("u1").data
+
+
+# --- both -----------------------------------------------------------------------------------------
+
+
+def _array(data: _Bytes, width: int) -> _Array:
+    return numpy.frombuffer(data, f"<u{width}")
+
+
+def _rotated(numbers: _Array, bits: int) -> _Array:
+    rotated: _Array = numbers << bits
+    rotated |= numbers >> (8 * numbers.itemsize - bits)
+    return rotated
+
+
+def _zigzag(differences: _Array) -> _Array:
+    signs = differences.view(f"<i{differences.itemsize}") >> (8 * differences.itemsize - 1)
+    coded: _Array = differences << 1
+    coded ^= signs.view(differences.dtype)
+    return coded
+
+
+def _unzigzag(coded: _Array) -> _Array:
+    differences: _Array = coded >> 1
+    differences ^= -(coded & 1)
+    return differences
+
+
+def _by_exponent(old: _Array) -> tuple[_Array, list[int]]:
+    """Return the positions, sorted by the eight bits after the sign, and the bounds of their groups."""
+    exponents = (old >> (8 * old.itemsize - 9)).astype("u1")
+    order = exponents.argsort(kind="stable")
+    cuts = [0]
+    for end in exponents.searchsorted(numpy.arange(256, dtype="u1"), "right", order).tolist():
+        if cuts[-1] + _MIN_GROUP <= end <= len(old) - _MIN_GROUP:
+            cuts.append(end)
+    return order, [*cuts, len(old)]
