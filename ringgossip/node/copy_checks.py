@@ -57,10 +57,16 @@ class CopyChecks:
                     partial(self._store.rehash, record, chunk, _HASHED_AT_ONCE)
                 )
 
+    async def make_whole(self, record: Record) -> None:
+        """Restore the file of a version from the history, or keep it whole. Raises `StoreError`."""
+        if self._store.packing.request(record):
+            await self._pools.copiers.call(partial(self._store.packing.make_whole, record))
+
     async def check(self, effect: CheckCopy) -> None:
         """Verify a copy that a request is about to return."""
         result: bool | OperationFailed
         try:
+            await self.make_whole(effect.record)
             result = await self.verify(effect.record, trio.current_time() + effect.seconds)
             if result and self._store.path_of(effect.record) is None:
                 await self._pools.copiers.call(partial(self._store.overlays.expand, effect.record))

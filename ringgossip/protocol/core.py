@@ -36,6 +36,7 @@ results of slow effects come back as inputs of `PeerCore`:
                                  `final` if the content is at fault rather than the disk
     (a held copy is damaged)     copy_lost(record, reason, now, whether the user deleted its source)
     (an unknown file is a copy)  copy_found(record, now)
+    (the history became deltas)  history_packed(bytes of each such version, now)
     (a source stays deleted)     source_deleted(record, now), repeated while we hold the version
     SendPledges(peer, copies)    (the driver checks the files, and sends the Pledged messages itself)
     CheckLocation(record, place, peer)  looked(record, path or None, reason, now)
@@ -927,5 +928,6 @@ class Restored:
     keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
     history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
+    packed: Mapping[Record, int] = field(default_factory=dict)  # the bytes of the `holdings` that are deltas
     gaps: Mapping[Record, Gaps] = field(default_factory=dict)  # of the `holdings` that are thin copies
     archive: ArchiveStore | None = None  # the ended records that `records` leaves out

@@ -45,6 +45,7 @@ from ringgossip.storage.index.connection import is_index
 #     <data>/partial/<root>.part  files and folders being downloaded
 #     <data>/published/           reflinks of users' files, where the file system supports them
 #     <data>/snapshots/           snapshots of live databases
+#     <data>/history/             earlier saves, as deltas; made when it is first needed
 #     <data>/damaged/             damaged copies: the latest per artifact, and any that may be the last copy
 #     <data>/written/             replicas of JSON Lines to which a program writes
 #     <data>/rescued/             users' own files and lines from replicas; never deleted by us
@@ -93,6 +94,7 @@ class Layout:
         self.published = self.data / "published"
         self.snapshots = self.data / SNAPSHOTS
         self.damaged = self.data / "damaged"
+        self.history = self.data / "history"
         self.rescued = self.data / "rescued"
         self._entered: Counter[tuple[str, ...]] = Counter()  # the folders that `replica_folder` has open
         self._private_kinds: Container[str] = ()

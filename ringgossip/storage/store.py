@@ -79,6 +79,7 @@ from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.snapshots.samples import Sample
 from ringgossip.storage.snapshots.snapshot_store import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.upkeep.adoption import UnindexedFiles
+from ringgossip.storage.upkeep.packing import Packing
 from ringgossip.storage.upkeep.probe import VolumeCapabilities, probe
 from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
 from ringgossip.storage.upkeep.usage import StoredBytes, stored_bytes
@@ -146,7 +147,12 @@ class Store:
         self._expander = Expander(holdings=self._holdings, live=live, unsigned=unsigned)
         self.overlays = Overlays(holdings=self._holdings, live=live, expander=self._expander)
         self._is_open = False
-        reserve = Reserve(holdings=self._holdings, space=self._space, spares=self._spares)
+        reserve = Reserve(
+            holdings=self._holdings,
+            space=self._space,
+            spares=self._spares,
+            release_copy=self._publishing.release_first_save,
+        )
         # Returns the user's files that may have a version's content. The deliveries set it.
         self.users_files: Callable[[Record], Iterable[str]] = lambda record: ()
         self._receiving = Receiving(
@@ -158,9 +164,12 @@ class Store:
             on_tidy=self._tidy,
             in_place=not shared,
         )
+        self.history = self._holdings.history
+        self.packing = Packing(holdings=self._holdings, space=self._space, is_private=not shared)
         self.changed_replicas = ChangedReplicas(self._holdings, self._space)
         self._finishing = Finishing(
             changed=self.changed_replicas,
+            make_whole=self.packing.make_whole,
             holdings=self._holdings,
             receiving=self._receiving,
             space=self._space,
@@ -323,6 +332,7 @@ class Store:
         if record.store == self.restored.store and not record.withdrawn:
             path = yield from self._publishing.persist(record, keep_predecessor)
             self._sources.published(record)
+            self.packing.published(record)
             return path
         self._index.ask(lambda database: tables.put_record(database, record))
         return None
@@ -520,6 +530,8 @@ class Store:
                     stored.used_as_base = monotonic()
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index)
+        if (sent := self._find_sent(hash_, root, index, 0)) is not None:
+            return sent
         spare = self._spares.find_chunk(self._holdings.table.keys_of(root), index, hash_)
         if spare is not None or related_only:
             return spare
@@ -535,7 +547,10 @@ class Store:
             if self._holdings.manifests.has_chunk(other, index, hash_):
                 with contextlib.suppress(StoreError):
                     return self.read_chunk(other, index + distance)
-        return None
+        return self._find_sent(hash_, root, index, distance)
+
+    def _find_sent(self, hash_: bytes, root: bytes, index: int, distance: int) -> memoryview | None:
+        return self.history.find_sent(self._holdings.table.records_with(root), index, hash_, distance)
 
     def pages(self, root: bytes, positions: Iterable[tuple[int, int]]) -> list[bytes]:
         """Return manifest pages `(level, index)`; raises `ChunkMissing` when one is not here."""
@@ -655,7 +670,7 @@ class Store:
         """
         stored = self._holdings.table.version(record)
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
-        received = stored is not None and stored.kind.is_received
+        received = stored is not None and (stored.kind.is_received or stored.entry is not None)
         is_undo = stored is not None and stored.kind is StoredFileKind.UNDO  # It serves the same deltas.
         is_undo = is_undo and record.key not in self._spares.backups
         if superseded and (is_undo or (record.store == self.restored.store and not received)):
@@ -754,9 +769,10 @@ class Store:
         count = chunk_count(record.size, record.chunk_size)
         end = min(count, start + max(1, budget // record.chunk_size))
         self._holdings.reader.inspect(stored)
+        read = self._holdings.reader.read_file if stored.entry is None else self._holdings.reader.read_stored
         for index in filterfalse(stored.lacks, range(start, end)):
             view = buffer[: chunk_length(index, record.size, record.chunk_size)]
-            self._holdings.reader.read_file(stored, index, view)
+            read(stored, index, view)
             if not self._holdings.reader.matches(record.root, index, view):
                 self._holdings.damage.lose(
                     stored, f"{stored.path} was changed: chunk {index} is not what was signed"
@@ -894,6 +910,7 @@ class Store:
     def close(self) -> None:
         """Sync partial downloads, stop the snapshot helper, close the index and release the lock."""
         was_open, self._is_open = self._is_open, False
+        self.packing.close()
         self._receiving.close()
         if was_open:
             save_hashed(self._holdings, self._spares)

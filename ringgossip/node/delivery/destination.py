@@ -674,6 +674,7 @@ class Destination:
                     put = put._replace(record=await self._prefixes.longest(slot, put.record))
                 if has_games and not (turn.before and turn.before.holds(put.record)):
                     await self._doubles.make_way(put.record)
+                await self._engine.copies.make_whole(put.record)
                 turn.record = put.record
                 turn.swap = put.swap.slots
                 turn.job = self._orders.job(files, rule, slot, put, awaited=bool(turn.waiters))

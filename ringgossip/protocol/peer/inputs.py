@@ -238,6 +238,11 @@ class PeerCore:
         out += m.expiry.on_clock_changed(now)
         return finish(m, out, now)
 
+    def history_packed(self, sizes: Mapping[Record, int], now: float) -> list[Effect]:
+        """Take the bytes on disk of all versions that the store keeps as deltas."""
+        self.machines.trash.on_packed(sizes, now)
+        return finish(self.machines, [], now)
+
     def disk_changed(self, disk: DiskUse | None, now: float) -> list[Effect]:
         """Apply a new disk usage reading; None means unknown."""
         m = self.machines

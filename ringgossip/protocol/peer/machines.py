@@ -78,6 +78,7 @@ from ringgossip.protocol.replicas.deleted_games.hidden_deletions import HiddenDe
 from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import RedundantPredecessors
 from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
 from ringgossip.protocol.replicas.history.expiry import Expiry
+from ringgossip.protocol.replicas.history.stored_form import StoredForm
 from ringgossip.protocol.replicas.history.trash import Trash, disk_at_start
 from ringgossip.protocol.replicas.history.trash_queries import TrashQueries
 from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
@@ -549,7 +550,8 @@ class Machines:
     def _build_history(self, context: Context, restored: Restored) -> None:
         """Construct the machines for expired, overwritten and deleted files."""
         self.undo = UndoCopies(context, guard=self.guard, keep=self.keep)
-        self.trash = Trash(context, restored.disk)
+        self.trash = Trash(context, restored.disk, restored.packed)
+        self.stored_form = StoredForm(context, guard=self.guard, trash=self.trash)
         self.trash_queries = TrashQueries(context, self.trash)
         self.expiry = Expiry(
             context,

@@ -184,6 +184,8 @@ class Queries(MemberQueries):
         self.has_data_of = m.older_version_repair.has_data_of
         self.undo_copies = m.undo.copies
         self.trash_records = m.trash.records
+        self.packable_versions = m.stored_form.packable
+        self.needs_whole_file = m.stored_form.needs_file
         self.trash_budget = m.trash.budget
 
         # Copies on other nodes.

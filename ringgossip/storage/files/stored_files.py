@@ -21,6 +21,7 @@ from ringgossip.content.record import Record
 from ringgossip.storage.files.dense import DENSE_SUFFIX, DenseFile
 from ringgossip.storage.files.disk import SIGNATURE_BYTES, AnyFile, ChunkChanged, Handle, Signature
 from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, survey
+from ringgossip.storage.files.history_entries import Entry
 from ringgossip.storage.files.openers import hides_open_files
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks
@@ -39,6 +40,7 @@ class StoredFileKind(StrEnum):
     LIVE = "live"  # The user's changing file below an overlay; never in the table or the index.
     REPLICA = "replica"  # A downloaded copy, visible to users.
     KEPT = "kept"  # A formerly visible version, at `<name>@<sequence>`.
+    PACKED = "packed"  # A received version that is now an entry of the history (`holdings/history.py`).
     PREFIX = "prefix"  # The start of a replica that has grown since, at a private hard link; never indexed.
     UNDO = "undo"  # The `own` chunks that updates in place have overwritten in a replica; never indexed.
 
@@ -71,6 +73,8 @@ class StoredFile:
     own: BitSet | None = None
     base: bytes | None = None
     source: "StoredFile | None" = None
+    entry: Entry | None = None  # of a `PACKED` file, which has no `own` chunks
+    stays_whole: bool = False  # An entry would not be much smaller.
     overwritten_at: float = math.inf  # when `source` first lacked a chunk, on the monotonic clock
     unsure: bool = False
     complained: bool = False  # A read error was already reported.
@@ -161,7 +165,9 @@ class StoredFile:
         """
         if self.listing is None:
             found = self.path.stat() if self.kind is StoredFileKind.USER else self.path.lstat()
-            signature = Signature.of(found)._replace(size=self.size) if self.is_dense else Signature.of(found)
+            signature = Signature.of(found)
+            if self.is_dense or self.entry is not None:
+                signature = signature._replace(size=self.size)
             return signature if stat.S_ISREG(found.st_mode) else None, b""
         self.path.stat()
         signatures = survey(self.path, self.listing)
@@ -211,6 +217,15 @@ class StoredFile:
 def live_source(path: Path) -> StoredFile:
     """Return the `source` of an overlay on the user's file at `path`."""
     return StoredFile(StoredFileKind.LIVE, path, Signature(0, 0, 0, 0), b"", 0)
+
+
+def packed_file(entry: Entry, signature: Signature) -> StoredFile:
+    """Return the stored file of an entry, whose own file has this signature."""
+    signature = signature._replace(size=entry.size)
+    own = BitSet(chunk_count(entry.size, entry.chunk_size))
+    return StoredFile(
+        StoredFileKind.PACKED, entry.path, signature, entry.root, entry.chunk_size, own=own, entry=entry
+    )
 
 
 def descriptor_limit() -> int:

@@ -37,6 +37,7 @@ class Holdings:
         self.layout = layout
         self.index = index
         self.files = self.copies.files
+        self.history = self.copies.history
         self.manifests = self.copies.manifests
         self.old_folders = self.copies.old_folders
         self.links = self.copies.links

@@ -17,9 +17,10 @@ from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.stored_files import OpenFiles, StoredFile, StoredFileKind
 from ringgossip.storage.holdings.appended_lines import WrittenReplicas, is_received_lines
 from ringgossip.storage.holdings.changed_predecessors import ChangedPredecessors
+from ringgossip.storage.holdings.history import History
 from ringgossip.storage.holdings.links import Links
 from ringgossip.storage.holdings.old_folders import OldFolders
-from ringgossip.storage.holdings.table import StoredFiles, is_database
+from ringgossip.storage.holdings.table import StoredFiles, is_database, may_have_weights
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.connection import Index
 from ringgossip.storage.index.manifest_cache import ManifestCache
@@ -43,6 +44,7 @@ class LocalCopies:
         self.layout = layout
         self.index = index
         self.files = OpenFiles()
+        self.history = History(layout.history, table, self.files)
         self.manifests = ManifestCache(index, layout.index)
         self.old_folders = OldFolders(layout, index, on_problem)
         self.links = Links(table=table, layout=layout)
@@ -92,9 +94,12 @@ class LocalCopies:
         if stored is None or (record in stored.predecessors and not force):
             return False
         stored.predecessors.discard(record)
-        gone = self._table.unlink(record)
+        with self.history.lock if may_have_weights(record) else contextlib.nullcontext():
+            gone = self._table.unlink(record)
+            is_taken = gone is not None and may_have_weights(record) and self.history.take(gone)
         if gone is not None:
             self.files.forget(gone)
+        if gone is not None and not is_taken:
             if gone.kind is not StoredFileKind.USER:
                 with contextlib.suppress(OSError):
                     sqlite_files.remove_journals(self.journals(record, gone.path))

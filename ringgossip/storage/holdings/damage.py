@@ -114,6 +114,9 @@ class Damage:
     def quarantine(self, stored: StoredFile, records: Sequence[Record]) -> str:
         """Keep, move or delete a lost file; return a description of that for the log."""
         record = max(records, key=lambda held: held.sequence, default=None)
+        if stored.entry is not None:
+            self._copies.history.take(stored)  # Its other chunks may still serve earlier versions.
+            return "that version leaves the history"
         if not os.path.lexists(stored.path):
             return "it is downloaded again if a peer has it"
         if record is not None and record.is_jsonl:

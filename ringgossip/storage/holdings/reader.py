@@ -23,6 +23,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import PASSING, ChunkChanged, ChunkMissing, prefetch, read_at, store_error
+from ringgossip.storage.files.history_entries import Entry, EntryDamaged
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings.copies import LocalCopies
 from ringgossip.storage.holdings.damage import Damage
@@ -99,6 +100,8 @@ class Reader:
         """Like `read`, from one stored file."""
         if stored.lacks(index):
             raise ChunkMissing("its file is skipped here")
+        if stored.entry is not None:
+            return self._read_packed(stored, stored.entry, index, view)
         if stored.kind is StoredFileKind.UNDO and stored.own is not None and index not in stored.own:
             return self._read_successor(stored, index, view)
         verified = stored.verified  # `inspect` replaces the set when the file changes.
@@ -125,6 +128,17 @@ class Reader:
             if verified is not None:
                 verified.add(index)
         return None
+
+    def _read_packed(self, stored: StoredFile, entry: Entry, index: int, view: memoryview) -> None:
+        manifest = self._copies.manifests.get(stored.root)
+        if manifest is None:
+            raise ChunkMissing("not here")
+        try:
+            view[:] = self._copies.history.read(entry, manifest, index)
+        except EntryDamaged as problem:
+            # The fault may be that of a later version, which a repair can mend.
+            self._copies.history.suspects[stored] = index
+            raise ChunkMissing(str(problem)) from None
 
     def _read_source(self, overlay: StoredFile, source: StoredFile, index: int, view: memoryview) -> None:
         """Fill `view` with a verified chunk from the user's file below an overlay."""
@@ -260,6 +274,8 @@ class Reader:
         except (OSError, StoreError):
             return False
         if stored.base is not None and not any(map(self.is_unchanged, self._table.stored_files(stored.base))):
+            return False
+        if stored.entry is not None and not self._copies.history.has_base(stored.entry):
             return False
         is_undo = stored.kind is StoredFileKind.UNDO
         return unchanged and not stored.unsure and not stored.forgotten and not is_undo

@@ -5,15 +5,18 @@ it, even if it is no longer the copy of any version.
 """
 
 import re
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable
 from threading import RLock
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.disks import threshold
 from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.order import position
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
+from ringgossip.content.series import numbering_of, possible_series
 from ringgossip.kinds import KINDS
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 
@@ -35,6 +38,17 @@ def _series_of(record: Record) -> ArtifactKey | None:
     return record.key._replace(name=name) if numbers else None
 
 
+def lineage_of(record: Record) -> ArtifactKey:
+    """Return the key shared by a file's counterparts in the other checkpoints, such as those of one rank."""
+    inside = record.name.removeprefix(numbering_of(record.name).checkpoint)
+    return record.key._replace(name=f"{possible_series(record.name)}\0{inside}")
+
+
+def may_have_weights(record: Record) -> bool:
+    """Return whether a version is a finished file that is large enough to look for its lineage."""
+    return record.size >= threshold(SMALL_BYTES) and not KINDS[record.kind].live
+
+
 def _save_order(record: Record) -> tuple[int, int]:
     """Sort a series as it was saved. A player that catches up gets step 4 before step 3."""
     return position(record)[0], record.stamp
@@ -51,6 +65,7 @@ class StoredFiles:
         self._awaited: list[StoredFile] = []  # bases of deltas that are being created
         # The latest records of each series: artifacts whose names differ only in digits, such as checkpoints.
         self._series: dict[ArtifactKey, list[Record]] = {}
+        self._lineages: dict[ArtifactKey, list[Record]] = {}  # all that `may_have_weights`, in `_save_order`
         # Files that changed on disk and must be hashed again; some may have been verified or dropped since.
         self._unsure: dict[StoredFile, None] = {}
         self._deltas: list[StoredFile] = []  # the few files that are deltas; may include dropped ones
@@ -82,9 +97,11 @@ class StoredFiles:
                 del self._previews[preview]
         return bool(found)
 
-    def _records_with(self, root: bytes) -> list[Record]:
-        held = [record for stored in self._contents.get(root, ()) for record in stored.records]
-        return held or [preview for preview in self._previews if preview.root == root]
+    def records_with(self, root: bytes) -> list[Record]:
+        """Return the versions with this content, or else its previews."""
+        with self._lock:
+            held = [record for stored in self._contents.get(root, ()) for record in stored.records]
+            return held or [preview for preview in self._previews if preview.root == root]
 
     def version(self, record: Record) -> StoredFile | None:
         """Return the file of exactly this version."""
@@ -121,12 +138,34 @@ class StoredFiles:
         """Return our copies of the latest artifacts in this record's series, the best delta base first.
 
         A series is one author's artifacts whose names differ only in digits, such as numbered checkpoints.
+        Those that differ only in their step come first.
         """
         with self._lock:
+            lineage = self._lineage(record)
+            end = bisect_right(lineage, _save_order(record), key=_save_order)
+            ranked = lineage[max(0, end - _SERIES_LENGTH) : end][::-1] + lineage[end : end + _SERIES_LENGTH]
             latest = self._series.get(_series_of(record) or record.key, [])
-            earlier = [one for one in reversed(latest) if _save_order(one) <= _save_order(record)]
-            ranked = earlier + [one for one in latest if one not in earlier]
-            return [self._versions[one.key][one] for one in ranked if one.key != record.key]
+            ranked += [one for one in reversed(latest) if _save_order(one) <= _save_order(record)]
+            ranked += latest
+            return [self._versions[one.key][one] for one in dict.fromkeys(ranked) if one.key != record.key]
+
+    def neighbour(self, record: Record, *, later: bool) -> Record | None:
+        """Return the nearest save with other content: of the same name, or else of the same lineage."""
+        with self._lock:
+            by_sequence = sorted(self._versions.get(record.key, ()), key=lambda held: held.sequence)
+            lineage = self._lineage(record)
+            position = bisect_left(lineage, _save_order(record), key=_save_order)
+            if later:
+                same_name = [held for held in by_sequence if held.sequence > record.sequence]
+                others = lineage[position : position + _SERIES_LENGTH]
+            else:
+                same_name = [held for held in reversed(by_sequence) if held.sequence < record.sequence]
+                others = lineage[max(0, position - _SERIES_LENGTH) : position][::-1]
+        candidates = (*same_name, *(other for other in others if other.key != record.key))
+        return next((held for held in candidates if held.root != record.root), None)
+
+    def _lineage(self, record: Record) -> list[Record]:
+        return self._lineages.get(lineage_of(record), []) if may_have_weights(record) else []
 
     def all_files(self) -> list[StoredFile]:
         with self._lock:
@@ -161,6 +200,8 @@ class StoredFiles:
             versions = self._versions.setdefault(record.key, {})
             before = versions.get(record)
             versions[record] = stored
+            if before is None and may_have_weights(record):
+                insort(self._lineages.setdefault(lineage_of(record), []), record, key=_save_order)
             if before is not None and before is not stored:
                 self._unlink(record, before)
 
@@ -177,6 +218,10 @@ class StoredFiles:
                 self._series[series].remove(record)
                 if not self._series[series]:
                     del self._series[series]
+            if lineage := self._lineage(record):
+                del lineage[lineage.index(record, bisect_left(lineage, _save_order(record), key=_save_order))]
+                if not lineage:
+                    del self._lineages[lineage_of(record)]
             return stored if self._unlink(record, stored) else None
 
     def _unlink(self, record: Record, stored: StoredFile) -> bool:
@@ -211,13 +256,13 @@ class StoredFiles:
     def keys_of(self, root: bytes) -> dict[ArtifactKey, None]:
         """Return the artifacts that have a version with this content."""
         with self._lock:
-            return {record.key: None for record in self._records_with(root)}
+            return {record.key: None for record in self.records_with(root)}
 
     def other_versions(self, root: bytes) -> list[bytes]:
         """Return the roots of similar contents: other versions of the same artifacts, then `relatives`."""
         with self._lock:
             keys = self.keys_of(root)
-            records = self._records_with(root)
+            records = self.records_with(root)
             found = [stored.root for key in keys for stored in self._versions.get(key, {}).values()]
             found += [self._previous[key][0] for key in keys if key in self._previous]
             found += [stored.root for record in records[:1] for stored in self.relatives(record)]

@@ -77,8 +77,10 @@ class Finishing:
         space: Space,
         spares: Spares,
         changed: ChangedReplicas,
+        make_whole: Callable[[Record], None],
         on_problem: Callable[[str], None],
     ) -> None:
+        self._make_whole = make_whole
         self._holdings = holdings
         self._layout = holdings.layout
         self._index = holdings.index
@@ -269,12 +271,21 @@ class Finishing:
         """Return the file of another version with the same content, in which case only the record is new."""
         if self._thin_copy(record) is not None:
             return None  # This download has the files that it lacks.
+        self._unpack_twins(record)
         for stored in self._holdings.table.versions(record.key):
             if stored.root == record.root and stored.own is None and stored.kind is not StoredFileKind.PREFIX:
                 with contextlib.suppress(ChunkChanged):
                     self._holdings.reader.verify(stored)
                     return stored
         return None
+
+    def _unpack_twins(self, record: Record) -> None:
+        """A rollback brings back a content of the history. Unless it was downloaded, that needs its file."""
+        for stored in self._holdings.table.versions(record.key):
+            is_replaced = stored.entry is not None and self._receiving.is_complete(record)
+            if stored.root == record.root and not is_replaced:
+                for twin in list(stored.records):
+                    self._make_whole(twin)
 
     def _thin_copy(self, record: Record) -> StoredFile | None:
         stored = self._holdings.table.version(record)

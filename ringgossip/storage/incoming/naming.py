@@ -44,7 +44,9 @@ class Renamed(NamedTuple):
 def is_newest(holdings: Holdings, record: Record) -> bool:
     """Return whether no later version of this artifact is visible."""
     return not any(
-        stored.kind is not StoredFileKind.KEPT and held.key == record.key and held.sequence > record.sequence
+        stored.kind not in (StoredFileKind.KEPT, StoredFileKind.PACKED)
+        and held.key == record.key
+        and held.sequence > record.sequence
         for stored in holdings.table.versions(record.key)
         for held in stored.records
     )

@@ -407,6 +407,11 @@ class Receiving:
 
     # --- ending -----------------------------------------------------------------------------------
 
+    def is_complete(self, record: Record) -> bool:
+        """Return whether a download of this content has all that it needs."""
+        partial = self._open.get(record.root)
+        return partial is not None and not partial.still_needed()
+
     def complete(self, record: Record) -> Partial:
         """Return the download of this version. Raises `StoreError` unless it has all that it needs."""
         self.take_over_preview(record)

@@ -3,6 +3,8 @@
 It is given up first when a download needs room, or when other programs have filled the disk.
 """
 
+from collections.abc import Callable
+
 from ringgossip._base.disks import threshold
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.storage.holdings import Holdings
@@ -14,7 +16,11 @@ from ringgossip.storage.layout import Space, allocated
 class Reserve:
     """Decides when the reserve of one store goes. Thread-safe; methods block, and raise `StoreError`."""
 
-    def __init__(self, *, holdings: Holdings, space: Space, spares: Spares) -> None:
+    def __init__(
+        self, *, holdings: Holdings, space: Space, spares: Spares, release_copy: Callable[[], bool]
+    ) -> None:
+        """`release_copy` deletes a copy that may become a delta base, and returns whether there was one."""
+        self._release_copy = release_copy
         self._holdings = holdings
         self._space = space
         self._spares = spares
@@ -24,6 +30,8 @@ class Reserve:
         return (
             self._release_names(at_once=True)
             or self._spares.evict(wanted)
+            or self._release_copy()
+            or self._holdings.history.release_sent()
             or self._release_base(0)
             or self._holdings.old_folders.delete_due(at_once=True)
             or self._holdings.damage.clear_slot(wanted)
@@ -34,7 +42,12 @@ class Reserve:
         self._release_names(at_once=False)
         self._spares.evict_beyond_surplus()
         while not self._space.allows_reserve():
-            is_released = self._release_base(threshold(SPARE_FROM))  # A small one saves more than it takes.
+            # A small base saves more than it takes.
+            is_released = (
+                self._release_copy()
+                or self._holdings.history.release_sent()
+                or self._release_base(threshold(SPARE_FROM))
+            )
             if not is_released:
                 return
 

@@ -139,7 +139,8 @@ class Reuse:
         for stored in candidates:
             if not missing:
                 break
-            if stored.root in seen or stored.chunk_size != record.chunk_size or stored.own is not None:
+            is_partial = stored.own is not None and stored.entry is None
+            if stored.root in seen or stored.chunk_size != record.chunk_size or is_partial:
                 continue
             seen.add(stored.root)
             other = self._holdings.manifests.get(stored.root)
@@ -151,7 +152,9 @@ class Reuse:
                 same = list(filter(stored.stores, same))
             handle: Handle[AnyFile] | None
             try:
-                if stored.kind is StoredFileKind.USER:
+                if stored.entry is not None:
+                    handle = None  # Its chunks are decoded one by one.
+                elif stored.kind is StoredFileKind.USER:
                     handle = self._holdings.files.get(stored)
                 else:
                     # Our own descriptor stays open if the file turns out to be damaged meanwhile.

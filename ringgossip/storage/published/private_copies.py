@@ -3,6 +3,7 @@
 | the source | its copy goes |
 |---|---|
 | is overwritten in place | with its version, or once that is no delta base any more |
+| is a model's first save under a name without a step | also after a day, or when the disk needs the room |
 | is a new checkpoint in a subfolder on NFS, so we must close it | also when unread, if the source is intact |
 | is deleted, and our descriptor is its last copy | with its version |
 | is about to be displaced by a delivery | with its version |
@@ -15,6 +16,7 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Callable, Collection
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
@@ -23,16 +25,25 @@ from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
+from ringgossip.content.series import numbering_of
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import ChunkChanged, Signature, copy_range, sync_folder
 from ringgossip.storage.files.folders import copy_folder, folder_signature, remove_all
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.table import may_have_weights
 from ringgossip.storage.layout import Space
 
 UNREAD_SECONDS: Final = 600.0
+_FIRST_SAVE_SECONDS: Final = 86400.0
 _NEW_FOR: Final = 3_600_000  # milliseconds. A folder of older checkpoints is not being rotated quickly.
 _MAX_QUEUED: Final = 4096
+
+
+class _Reason(Enum):
+    OVERWRITTEN = auto()
+    CLOSED = auto()
+    FIRST_SAVE = auto()  # Only the second shows whether the program overwrites, and then the base is gone.
 
 
 class PrivateCopies:
@@ -42,29 +53,40 @@ class PrivateCopies:
         self._holdings = holdings
         self._space = space
         self._temporary_path = temporary_path
-        self._queue: deque[tuple[Record, bool]] = deque(maxlen=_MAX_QUEUED)
-        self._of_closed: dict[StoredFile, StoredFile] = {}  # copy -> the source that we cannot keep open
+        self._queue: deque[tuple[Record, _Reason]] = deque(maxlen=_MAX_QUEUED)
+        self._optional: dict[StoredFile, tuple[StoredFile, _Reason]] = {}  # those that go, with their sources
 
-    def published(self, record: Record, source: StoredFile, *, is_overwritten: bool) -> None:
+    def published(self, record: Record, source: StoredFile, *, is_overwritten: bool, is_first: bool) -> None:
         """Queue a version of ours, if it needs a copy."""
-        is_new = record.attrs.published_at < record.attrs.modified_ns // 10**6 + _NEW_FOR
-        if is_overwritten or (source.blocks_removal and record.kind == "models" and is_new):
-            self._queue.append((record, is_overwritten))
+        may_be_saved_again = is_first and may_have_weights(record) and not numbering_of(record.name).step
+        if is_overwritten:
+            self._queue.append((record, _Reason.OVERWRITTEN))
+        elif is_new_model(record) and source.blocks_removal:
+            self._queue.append((record, _Reason.CLOSED))
+        elif is_new_model(record) and may_be_saved_again:
+            self._queue.append((record, _Reason.FIRST_SAVE))
 
     def make_queued(self) -> None:
         """Copy the queued versions, the latest first. Blocks."""
         while self._queue:
-            record, is_overwritten = self._queue.pop()
+            record, reason = self._queue.pop()
             source = self._holdings.table.version(record)
             if source is None or source.kind is not StoredFileKind.USER:
                 continue
-            if is_overwritten:
+            if reason is _Reason.OVERWRITTEN:
                 self._make(record, source, outlasts_restart=True)
-            elif not self._space.allows_reserve(source.size):
+            elif reason is _Reason.FIRST_SAVE:
+                if self._space.allows_reserve(2 * source.size):  # The second save needs its room too.
+                    self._make_optional(record, source, reason)
+            elif self._space.allows_reserve(source.size):
+                self._make_optional(record, source, reason)
+            else:
                 log.warning("the data folder has no room to copy %s: keep it until it is sent", source.path)
-            elif (copy := self._make(record, source)) is not None:
-                copy.read_at = monotonic()
-                self._of_closed[copy] = source
+
+    def _make_optional(self, record: Record, source: StoredFile, reason: _Reason) -> None:
+        if (copy := self._make(record, source)) is not None:
+            copy.read_at = monotonic()
+            self._optional[copy] = source, reason
 
     def rescue(self, record: Record) -> None:
         """Move a deleted file's version from our descriptor to a copy, if that fits. Blocks."""
@@ -105,12 +127,19 @@ class PrivateCopies:
     def unread(self) -> list[StoredFile]:
         """Return the copies that have no reader, and whose source can serve the version. Blocks."""
         found = []
-        for copy, source in list(self._of_closed.items()):
+        for copy, (source, reason) in list(self._optional.items()):
+            seconds = _FIRST_SAVE_SECONDS if reason is _Reason.FIRST_SAVE else UNREAD_SECONDS
             if copy.forgotten or copy.records:
-                self._of_closed.pop(copy, None)
-            elif monotonic() >= copy.read_at + UNREAD_SECONDS and _is_intact(source):
+                self._optional.pop(copy, None)
+            elif monotonic() >= copy.read_at + seconds and _is_intact(source):
                 found.append(copy)
         return found
+
+    def of_first_saves(self) -> list[StoredFile]:
+        """Return the copies that are only a precaution. Never blocks."""
+        optional = list(self._optional.items())
+        precautions = (copy for copy, (_, reason) in optional if reason is _Reason.FIRST_SAVE)
+        return [copy for copy in precautions if not copy.forgotten and not copy.records]
 
     def _make(
         self, record: Record, source: StoredFile, *, outlasts_restart: bool = False
@@ -142,6 +171,12 @@ class PrivateCopies:
             if not Signature.of(os.fstat(fd)).same_file(source.signature):
                 return None
         return Signature.of(temporary.rename(path).lstat())
+
+
+def is_new_model(record: Record) -> bool:
+    """Return whether a version is a model that was saved just before its publication."""
+    saved_at = record.attrs.modified_ns // 10**6
+    return record.kind == "models" and record.attrs.published_at < saved_at + _NEW_FOR
 
 
 def restore_private_copies(holdings: Holdings, stored_files: Collection[StoredFile]) -> None:

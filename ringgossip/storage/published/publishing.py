@@ -179,7 +179,7 @@ class Publishing:
         if stored is None:
             # Only the metadata changed, or the version is republished after its history was lost.
             same = (held for held in self._holdings.table.versions(record.key) if held.root == record.root)
-            stored = next(same, None)
+            stored = next((held for held in same if held.entry is None), None)
         if stored is None:
             committed = self._holdings.index.call(lambda database: tables.put_record(database, record))
             yield
@@ -211,9 +211,12 @@ class Publishing:
         committed.result()
         if kept is not None:
             self._holdings.table.keep_as_predecessor(kept)
+        is_first = not self._holdings.table.versions(record.key)
         self._holdings.table.link(record, stored)
         if waiting is not None:
-            self.private_copies.published(record, stored, is_overwritten=waiting.overwritten)
+            self.private_copies.published(
+                record, stored, is_overwritten=waiting.overwritten, is_first=is_first
+            )
         self._live.settled(stored)
         self._unsigned.persisted(record)
         return stored.path if stored.own is None else None
@@ -232,6 +235,14 @@ class Publishing:
         """Delete the private copies that have served their purpose."""
         for copy in self.private_copies.unread():
             self._unsigned.delete_private_copy(copy)
+
+    def release_first_save(self) -> bool:
+        """Delete the copy of one first save, to make room; return whether there was one."""
+        for copy in self.private_copies.of_first_saves():
+            self._unsigned.delete_private_copy(copy)
+            if copy.forgotten:
+                return True
+        return False
 
 
 def _stall_note(seconds: float) -> tuple[str, ...]:

@@ -30,10 +30,11 @@ from ringgossip.storage.files.folders import (
     remove_all,
     staging_path,
 )
-from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source
+from ringgossip.storage.files.history_entries import read_entry
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source, packed_file
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
-from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.holdings.table import is_database, may_have_weights
 from ringgossip.storage.incoming.growing import undo_appends
 from ringgossip.storage.incoming.in_place import redo_updates
 from ringgossip.storage.incoming.naming import point_symlink
@@ -85,6 +86,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
         flags=ask(tables.flags),
         spent=ask(tables.spent),
         history=history,
+        packed=holdings.history.sizes(),
         gaps={record: stored.gaps for record, stored in versions.items() if stored.gaps is not None},
     )
 
@@ -143,9 +145,12 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
             continue
         if row.is_predecessor:
             stored.predecessors.add(row.record)
-        if holdings.layout.shown(stored.path) != row.path:
+        if stored.entry is not None:
+            holdings.history.add_version(stored)
+        elif holdings.layout.shown(stored.path) != row.path:
             holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(row.record, stored)))
         holdings.table.link(row.record, stored)
+    _restore_history(holdings)
 
     for row in reversed(lost):
         _quarantine(holdings, row, by_path, on_problem)
@@ -156,6 +161,13 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
     restore_private_copies(holdings, by_path.values())
     _open_delta_bases(holdings, by_path.values())
     return history
+
+
+def _restore_history(holdings: Holdings) -> None:
+    if holdings.index.born:  # No row leads to these files any more, but some may be last copies.
+        for path in holdings.history.paths():
+            holdings.layout.set_aside(path)
+    holdings.history.restore_bases()
 
 
 def _open_delta_bases(holdings: Holdings, stored_files: Iterable[StoredFile]) -> None:
@@ -177,7 +189,7 @@ def _find_copies(
     """Yield each row with its copy, or None if that is lost. Fills `by_path`."""
     changes = holdings.index.ask(tables.changes)
     overlays = holdings.index.ask(tables.overlays)
-    found = [(row, _stored_file(holdings, row)) for row in rows]
+    found = [(row, _whole_or_packed(holdings, row)) for row in rows]
     # If several rows share a path, prefer the one whose signature matches, then the newest version.
     sure = [(row, stored) for row, stored in found if stored is None or not stored.unsure]
     unsure = [(row, stored) for row, stored in reversed(found) if stored is not None and stored.unsure]
@@ -211,7 +223,7 @@ def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> froze
         if last is row.record:
             continue
         older = holdings.table.version(row.record)
-        is_received = older is not None and older.kind.is_received
+        is_received = older is not None and (older.kind.is_received or older.entry is not None)
         may_be_trashed = last.attrs.history_from and not KINDS[last.kind].live
         may_stay = last.attrs.versions > 1 or last.attrs.undoable or may_be_trashed
         if is_received and not row.is_predecessor and may_stay:
@@ -281,6 +293,25 @@ def _possible_paths(
         yield StoredFileKind.KEPT, holdings.layout.replica_path(*record.key, kept=record.sequence)
     if kind.is_received:
         yield StoredFileKind.KEPT, holdings.layout.displaced_path(record)
+
+
+def _whole_or_packed(holdings: Holdings, row: tables.HoldingRow) -> StoredFile | None:
+    """Find a copy. If its whole file is not surely there, packing may have replaced that by an entry."""
+    record = row.record
+    stored = None if row.stored_as == StoredFileKind.PACKED else _stored_file(holdings, row)
+    if (stored is not None and not stored.unsure) or not may_have_weights(record):
+        return stored
+    path = holdings.history.version_path(record)
+    entry = None
+    with contextlib.suppress(OSError):
+        entry = read_entry(path)
+    if entry is None or (entry.root, entry.size, entry.chunk_size) != (
+        record.root,
+        record.size,
+        record.chunk_size,
+    ):
+        return stored
+    return packed_file(entry, Signature.of(path.lstat()))
 
 
 def _stored_file(holdings: Holdings, row: tables.HoldingRow) -> StoredFile | None:

@@ -38,7 +38,7 @@ def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record
     """Add up the sizes in the table of stored files, without I/O. Blocks that files share count for each."""
     bases = {stored for stored_files in holdings.table.previous_files().values() for stored in stored_files}
     own = backup = 0
-    reserve = sum(_received_bytes(idle.row) for idle in spares.idle())
+    reserve = sum(_received_bytes(idle.row) for idle in spares.idle()) + holdings.history.sent_bytes()
     for stored in holdings.table.all_files():
         if stored in bases:
             reserve += _stored_bytes(stored)
@@ -52,6 +52,8 @@ def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record
 def _stored_bytes(stored: StoredFile) -> int:
     if stored.kind in (StoredFileKind.USER, StoredFileKind.PREFIX):
         return 0
+    if stored.entry is not None:
+        return stored.entry.length
     if stored.gaps is not None:
         return stored.size - stored.gaps.chunks.bit_count() * stored.chunk_size
     return stored.size if stored.own is None else min(stored.size, stored.own.count * stored.chunk_size)

@@ -71,8 +71,7 @@ def test_publisher_keeps_only_the_previous_version(store: Store, tmp_path: Path)
         if number:
             store.drop(records[number - 1], superseded=True)
         found = [store.find_chunk(hash_bytes(one[:MIB])) is not None for one in bodies[: number + 1]]
-        # The first version was not copied: the store could not know yet that the file gets overwritten.
-        assert found == [False] * (number - 1) + [number != 1] * (number > 0) + [True]
+        assert found == [False] * (number - 1) + [True] * min(2, number + 1)
     assert store.find_chunk(hash_bytes(bodies[2][:MIB]), records[-1].root, 0) == bodies[2][:MIB]
     assert read_all(store, records[-1]) == bodies[-1]
     copies = list((store.data / "published").iterdir())
@@ -93,8 +92,8 @@ def test_a_file_that_is_replaced_needs_no_copy(store: Store, tmp_path: Path) -> 
         fresh.write_bytes(content(MIB, seed=number))
         fresh.rename(path)
         records.append(publish(store, path, sequence=number))
-        store.keep_copies()
     store.drop(records[0], superseded=True)
+    store.keep_copies()
     assert list((store.data / "published").iterdir()) == []
     assert store.find_chunk(hash_bytes(content(MIB, seed=1))) == content(MIB, seed=1)
 

@@ -20,7 +20,7 @@ The author decides which versions may be kept (`VersionAttributes.history_from`)
 go first. A save is deleted whole.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -58,14 +58,15 @@ def disk_at_start(restored: Restored) -> DiskUse | None:
     if restored.disk is None:
         return None
     trashed = flag_rows.trashed(restored.flags)
-    size = sum(record.size for record in restored.holdings if (record.key, record.sequence) in trashed)
-    return restored.disk.without(size)
+    records = (record for record in restored.holdings if (record.key, record.sequence) in trashed)
+    return restored.disk.without(sum(restored.packed.get(record, record.size) for record in records))
 
 
 class Trash:
     """The state machine that keeps these versions, and deletes them when a limit is reached."""
 
-    def __init__(self, context: Context, disk: DiskUse | None) -> None:
+    def __init__(self, context: Context, disk: DiskUse | None, packed: Mapping[Record, int]) -> None:
+        self._packed = packed  # the bytes on disk of the versions that are deltas
         self._context = context
         self._catalog = context.catalog
         self._rules = context.rules
@@ -78,7 +79,7 @@ class Trash:
         # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
         self._unlisted_times: dict[Record, int] = {}  # see `ended_at`
         self._barred: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
-        self.size = 0
+        self.size = 0  # on disk
         self._size_at_reading = 0  # `size` when `_disk` was measured
         self._due = NEVER
 
@@ -213,12 +214,12 @@ class Trash:
     def _add(self, record: Record, ended_at: int, now: float) -> None:
         """Add a version as a save of its own. The next check joins it with its other files."""
         save = EndedSave(ended_at)
-        save.add(record)
+        save.add(record, self._packed.get(record, record.size))
         self._save_of[record] = save
         self._saves[save] = None
         self._ungrouped[record] = None
         self._by_key.setdefault(record.key, {})[record.root] = record
-        self.size += record.size
+        self.size += save.on_disk
         self._due = min(self._due, now + _DELAY)
 
     def forget(self, record: Record) -> Out:
@@ -228,6 +229,7 @@ class Trash:
         save = self._save_of.pop(record, None)
         if save is None:
             return []
+        self.size -= save.files[record]
         save.remove(record)
         if not save.files:
             del self._saves[save]
@@ -236,7 +238,6 @@ class Trash:
         if not by_root:
             self._by_key.pop(record.key, None)
         self._ungrouped.pop(record, None)
-        self.size -= record.size
         return [flag_rows.store_trashed(record.key, record.sequence, _DELETE_ROW)]
 
     def on_version_completed(self, record: Record, now: float) -> Out:
@@ -311,6 +312,16 @@ class Trash:
         if self._saves and self.size > self._limits().room_on_disk():
             self._due = now
 
+    def on_packed(self, packed: Mapping[Record, int], now: float) -> None:
+        """Take the bytes on disk of all versions that are deltas. One that is whole again takes more room."""
+        for record in (*self._packed, *packed):
+            if (save := self._save_of.get(record)) is not None:
+                self.size -= save.on_disk
+                save.resize(record, packed.get(record, record.size))
+                self.size += save.on_disk
+        self._packed = packed
+        self.on_limits_changed(now)
+
     def on_limits_changed(self, now: float) -> None:
         """Check soon, because of a reload, or because a download has found no room."""
         if self._saves:
@@ -367,7 +378,7 @@ class Trash:
             record, _ = self._ungrouped.popitem()
             save = self._save_of[record]
             still_claimed = self._gather_files(record, into=save)
-            whole_size = save.size + sum(file.size for file in still_claimed)
+            whole_size = save.on_disk + sum(file.size for file in still_claimed)
             if whole_size > self.budget():
                 self._barred |= dict.fromkeys(still_claimed)
                 out += self.delete(list(save.files), "its save exceeds the history's budget")
@@ -400,8 +411,8 @@ class Trash:
 
     def _merge(self, other: EndedSave, *, into: EndedSave) -> None:
         del self._saves[other]
-        for record in other.files:
-            into.add(record)
+        for record, on_disk in other.files.items():
+            into.add(record, on_disk)
             self._save_of[record] = into
 
     def next_wakeup(self) -> float:

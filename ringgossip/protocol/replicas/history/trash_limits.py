@@ -50,9 +50,9 @@ class TrashLimits:
         yield AgeLimit("its time in the history has passed", partial(_has_timed_out, wall))
         yield from self._limits_of_keep(wall)
         yield from self._limits_of_quotas()
-        yield SizeLimit("the history's budget is used up", budget, lambda save: save.size)
+        yield SizeLimit("the history's budget is used up", budget, lambda save: save.on_disk)
         yield SizeLimit("the history has too many files", max_files, lambda save: len(save.files))
-        yield SizeLimit("the disk is short of space", self.room_on_disk(), lambda save: save.size)
+        yield SizeLimit("the disk is short of space", self.room_on_disk(), lambda save: save.on_disk)
 
     def room_on_disk(self) -> float:
         """Return how many bytes the trash may take without crowding out local writers or downloads."""

@@ -23,8 +23,9 @@ class EndedSave:
     """Files of one author and kind that were saved together, and overwritten or deleted at once."""
 
     ended_at: int  # Unix milliseconds, as signed by the author
-    files: dict[Record, None] = field(default_factory=dict)
-    size: int = 0
+    files: dict[Record, int] = field(default_factory=dict)  # with their bytes on disk
+    size: int = 0  # as whole files
+    on_disk: int = 0
     saved_at: int = 0  # Unix milliseconds at which the last of the files was published
     expires_at: float = inf  # Unix seconds at which the first of their lifetimes runs out; inf: none has one
 
@@ -33,17 +34,23 @@ class EndedSave:
         """Any of the files."""
         return next(iter(self.files))
 
-    def add(self, record: Record) -> None:
+    def add(self, record: Record, on_disk: int) -> None:
         """Add a file."""
-        self.files[record] = None
+        self.files[record] = on_disk
+        self.on_disk += on_disk
         self.size += record.size
         self.saved_at = max(self.saved_at, record.attrs.published_at)
         if record.expires_at:
             self.expires_at = min(self.expires_at, record.expires_at)
 
+    def resize(self, record: Record, on_disk: int) -> None:
+        """Note that a file takes another amount of room."""
+        self.on_disk += on_disk - self.files[record]
+        self.files[record] = on_disk
+
     def remove(self, record: Record) -> None:
         """Remove a file."""
-        del self.files[record]
+        self.on_disk -= self.files.pop(record)
         self.size -= record.size
 
     def cost(self, wall: float) -> float:

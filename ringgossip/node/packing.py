@@ -1,0 +1,69 @@
+"""Have the store keep the history as deltas, in the background."""
+
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+
+from ringgossip._base.disks import threshold
+from ringgossip._base.passes import SMALL_BYTES, rest_after
+from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.node.engine import Engine
+from ringgossip.node.polling import next_tick
+
+_INTERVAL: Final = 2.0
+# Seconds for which a transfer gets the CPU first. A trainer has to pack each save before the next but one.
+_MAX_WAIT: Final = 10.0
+
+
+class HistoryPacker:
+    """Asks the core what may be packed, and reports what that has saved."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._history = engine.store.history
+        self._packing = engine.store.packing
+        self._reported = self._history.changes
+        self._visited = 0  # versions in the last step
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        moved = self._moved()
+        caught_up_at = trio.current_time()
+        while True:
+            await next_tick(_INTERVAL)
+            await trio.sleep(rest_after(self._visited))
+            before = moved
+            moved = self._moved()
+            is_busy = moved != before and trio.current_time() < caught_up_at + _MAX_WAIT
+            with suppress(StoreError, OperationFailed):  # Disk errors are reported elsewhere.
+                while await self._step(is_busy):
+                    pass
+            if not is_busy:
+                caught_up_at = trio.current_time()
+
+    async def _step(self, is_busy: bool) -> bool:
+        engine = self._engine
+        query = engine.core.query
+        now = trio.current_time()
+        self._packing.begin()
+        undo_copies = query.undo_copies()
+        packable = query.packable_versions(undo_copies, threshold(SMALL_BYTES), now)
+        self._visited = len(undo_copies) + len(packable)
+        is_reported = self._reported == self._history.changes
+        if is_reported and not self._history and not self._packing.has_work(packable):
+            return False
+        needed = [record for record in self._history.records() if query.needs_whole_file(record, now)]
+        has_more = await engine.pools.history.call(
+            partial(self._packing.step, packable, needed, is_busy=is_busy)
+        )
+        if self._reported != (changes := self._history.changes):
+            sizes = await engine.pools.history.call(self._history.sizes)
+            engine.perform(engine.core.history_packed(sizes, trio.current_time()))
+            self._reported = changes
+        return has_more
+
+    def _moved(self) -> int:
+        counters = self._engine.counters
+        return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)
