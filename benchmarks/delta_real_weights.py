@@ -3,11 +3,13 @@
 
 AdamW fine-tunes `distilbert/distilgpt2` from huggingface.co on the text of Python's help, with batches of 4
 sequences of 128 tokens. It keeps float32 weights, as mixed precision does, and `save_pretrained` writes them
-as bf16 or fp32 over the last save. The LoRA run saves only an adapter of rank 16.
+as bf16 or fp32. The LoRA run saves only an adapter of rank 16. Each save then replaces the one before in the
+trainer's folder, by a rename, as safetensors does it.
 
 The trainer and the worker run the README's two commands, in a network namespace whose bandwidth is limited.
 Bytes are all that cross it, in both directions. Time runs from the end of the save until the weights are in
 the worker's folder. For the missed save, the worker's peer is off during two saves, and its start counts too.
+With commits, time runs from the call of `commit`.
 
 rsync then makes the same update from a daemon, without encryption, with each of `RSYNC_OPTIONS`. The table
 has the fewest bytes and the shortest time of any of them.
@@ -15,6 +17,7 @@ has the fewest bytes and the shortest time of any of them.
 It needs root, `tc`, rsync, and `pip install torch transformers peft`.
 
     python benchmarks/delta_real_weights.py            20 minutes
+    python benchmarks/delta_real_weights.py --saves D  keep the saves in the folder D, and train only once
     python benchmarks/delta_real_weights.py --quick    a tiny untrained model, and no download: a self-check
 """
 
@@ -27,7 +30,6 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -36,6 +38,8 @@ from typing import Any, NamedTuple
 from _cluster import allocated_bytes, enter_namespace, free_port, loopback_bytes, scratch, wait_until
 from _report import progress, skipped, table
 from _rsync import rsync_daemon
+
+from ringgossip.client import connect
 
 MODEL = "distilbert/distilgpt2"
 BATCH = (4, 128)  # sequences, tokens
@@ -72,6 +76,7 @@ RUNS = {
         Save("", 1, is_missed=True),
         Save("1 step at 1e-6, after a missed save", 1),
     ),
+    "bf16 with commits": (Save("first copy", 0),),
     "fp32": (*WARM_UP, Save("1 step at 1e-6", 1)),
     "LoRA": (Save("", 1, 1e-4), Save("", 1, 1e-4), Save("10 steps at 1e-4", 10, 1e-4)),
 }
@@ -99,8 +104,8 @@ def load(is_quick: bool) -> tuple[Any, list[int]]:
     return transformers.AutoModelForCausalLM.from_pretrained(MODEL), tokens
 
 
-def trained(run: str, is_quick: bool) -> Iterator[tuple[Save, Any]]:
-    """Yield each save of a run, with the model to save."""
+def train(run: str, saves: Path, is_quick: bool) -> None:
+    """Write each save of a run into a numbered folder below `saves`."""
     import torch
 
     torch.manual_seed(1)
@@ -113,13 +118,14 @@ def trained(run: str, is_quick: bool) -> Iterator[tuple[Save, Any]]:
     batches = iter(torch.tensor(tokens[: len(tokens) // size * size]).view(-1, *BATCH))
     optimizer = torch.optim.AdamW(weight for weight in model.parameters() if weight.requires_grad)
     model.train()
-    for save in RUNS[run]:
+    for number, save in enumerate(RUNS[run]):
         optimizer.param_groups[0]["lr"] = save.rate
         for _, batch in zip(range(save.steps), batches):
             model(batch, labels=batch).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-        yield save, copy.deepcopy(model).to(torch.bfloat16) if run == "bf16" else model
+        saved = copy.deepcopy(model).to(torch.bfloat16) if run.startswith("bf16") else model
+        saved.save_pretrained(saves / str(number))
 
 
 # --- the two machines -----------------------------------------------------------------------------
@@ -158,16 +164,26 @@ class Machine:
         return None
 
 
-def deliver(model: Any, trainer: Machine, worker: Machine, *, is_worker_off: bool) -> Sample:
+def replay(save: Path, trainer: Machine) -> None:
+    """Write a save into the trainer's folder, its weights last."""
+    trainer.saved.mkdir(exist_ok=True)
+    for file in sorted(save.iterdir(), key=lambda file: file.stat().st_size):
+        shutil.copyfile(file, trainer.saved / ".tmpsave").replace(trainer.saved / file.name)
+
+
+def deliver(save: Path, trainer: Machine, worker: Machine, *, is_worker_off: bool, commits: bool) -> Sample:
     """Save, and wait until the worker has that save."""
     stamp = worker.stamp()
     before = loopback_bytes()
-    model.save_pretrained(trainer.saved)
+    replay(save, trainer)
     if is_worker_off:
         time.sleep(PAUSE)
     began = time.monotonic()
     if is_worker_off:
         worker.start()
+    if commits:
+        with connect(trainer.data) as client:
+            client.commit(trainer.saved.parent)
     wait_until(lambda: worker.stamp() not in (stamp, None), TIMEOUT, "the save")
     seconds = time.monotonic() - began
     sent = loopback_bytes() - before
@@ -198,11 +214,14 @@ class Row(NamedTuple):
     rsync: Sample
 
 
-def measure(run: str, folder: Path, is_quick: bool) -> tuple[dict[str, Row], int]:
+def measure(run: str, saves: Path, folder: Path) -> tuple[dict[str, Row], int]:
     """Return the rows of a run by title, and the bytes in the worker's data folder at its end."""
     rows = {}
     (earlier := folder / "earlier").mkdir()
-    starts = ("start", "--mirror", "models=./checkpoints", "--deliver", "games=./games")
+    commits = run.endswith("commits")
+    starts = ["start", "--mirror", "models=./checkpoints", "--deliver", "games=./games"]
+    if commits:
+        starts.append("--commits")
     joins = (
         "join",
         f"@{folder}/A/data/join.token",
@@ -217,20 +236,21 @@ def measure(run: str, folder: Path, is_quick: bool) -> tuple[dict[str, Row], int
         rsync_daemon(folder) as (_, url),
     ):
         is_worker_off = False
-        for save, model in trained(run, is_quick):
-            time.sleep(PAUSE)
+        for number, save in enumerate(RUNS[run]):
+            time.sleep(2 * PAUSE if commits else PAUSE)  # A new peer's commit waits for ten seconds.
             if save.is_missed:
                 worker.close()
-                model.save_pretrained(trainer.saved)
+                replay(saves / str(number), trainer)
                 is_worker_off = True
                 continue
-            ours = deliver(model, trainer, worker, is_worker_off=is_worker_off)
+            ours = deliver(saves / str(number), trainer, worker, is_worker_off=is_worker_off, commits=commits)
             is_worker_off = False
             progress(f"{run}, {save.title or 'not shown'}: {ours.sent / 1e6:.1f} MB, {ours.seconds:.1f} s")
             if save.title:
                 theirs = best_rsync(f"{url}A/checkpoints/latest/", earlier, folder / "target")
                 rows[f"{run}, {save.title}"] = Row(trainer.weights().stat().st_size, ours, theirs)
             shutil.copytree(trainer.saved, earlier, dirs_exist_ok=True)
+        time.sleep(PAUSE)
         return rows, allocated_bytes(worker.data)
 
 
@@ -255,32 +275,44 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--only", choices=RUNS)
+    parser.add_argument("--saves", type=Path)
     options = parser.parse_args()
     if not all(map(importlib.util.find_spec, ("torch", "transformers"))):
         skipped("install torch and transformers")
-        return 0
-    load(options.quick)  # This downloads the model, before the namespace cuts the network off.
-    os.environ["HF_HUB_OFFLINE"] = "1"
-    if not (shutil.which("tc") and shutil.which("rsync") and enter_namespace()):
-        skipped("it needs `tc`, rsync and a network namespace")
         return 0
     runs = [options.only] if options.only else ["bf16"] if options.quick else list(RUNS)
     if "LoRA" in runs and not importlib.util.find_spec("peft"):
         skipped("LoRA needs peft")
         runs.remove("LoRA")
+    saves = options.saves
+    if saves is None or not all((saves / run).exists() for run in runs):
+        load(options.quick)  # This downloads the model, before the namespace cuts the network off.
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    if not (shutil.which("tc") and shutil.which("rsync") and enter_namespace()):
+        skipped("it needs `tc`, rsync and a network namespace")
+        return 0
+    with scratch(None) as temporary:
+        saves = saves or temporary
+        for run in runs:
+            if not (saves / run).exists():
+                train(run, saves / run, options.quick)
+        compare(runs, saves, LINKS[:1] if options.quick else LINKS)
+    return 0
+
+
+def compare(runs: list[str], saves: Path, links: tuple[int, ...]) -> None:
     by_link: dict[int, dict[str, Row]] = {}
     disk = 0
-    for link in LINKS[:1] if options.quick else LINKS:
+    for link in links:
         limit = f"tc qdisc replace dev lo root tbf rate {link}mbit burst 1mb latency 50ms"
         subprocess.run(limit.split(), check=True)
         for run in runs:
             with scratch(None) as folder:
-                rows, stored = measure(run, folder, options.quick)
+                rows, stored = measure(run, saves / run, folder)
             by_link.setdefault(link, {}).update(rows)
             if run == "bf16":
                 disk = stored
     report(by_link, disk)
-    return 0
 
 
 if __name__ == "__main__":
