@@ -64,6 +64,7 @@ JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON 
 # Databases mark their epoch with the same key.
 EPOCH: Final = JSONL_EPOCH
 FILE_EPOCH: Final = "file_epoch"  # The same for the kind `files`, whose predecessors are not kept.
+GROWING: Final = "growing"  # marks a snapshot of an unfinished file under a name of the user's own
 FROM_RULE: Final = 1
 FROM_PUBLISHER: Final = 2
 
@@ -173,6 +174,9 @@ class VersionAttributes(NamedTuple):
     Deleted games (`content/descent.py`):
         deleted_games: The sum of all `Deletion`s from a database so far.
         deleted_since: Their highest `since`.
+
+    Queues:
+        receipts: In a tombstone of an inbox, the items that its program has taken: `content/batches.py`.
     """
 
     published_at: int = 0
@@ -208,6 +212,7 @@ class VersionAttributes(NamedTuple):
     went_back_at: int = 0
     file_names: bytes = b""
     history_from: int = 0
+    receipts: bytes = b""
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -448,6 +453,11 @@ class Record:
     def is_preview(self) -> bool:
         """Whether it is unsigned, and describes a file of an unfinished save (`protocol/previews.py`)."""
         return self.signature == NO_SIGNATURE
+
+    @property
+    def is_overwritten(self) -> bool:
+        """Whether its name has had an earlier version since it last ended."""
+        return self.sequence > self.attrs.since + 1
 
     @property
     def is_folder(self) -> bool:
