@@ -151,7 +151,7 @@ class Store:
             holdings=self._holdings,
             space=self._space,
             spares=self._spares,
-            release_copy=self._publishing.release_first_save,
+            release_copy=self._publishing.release_precaution,
         )
         # Returns the user's files that may have a version's content. The deliveries set it.
         self.users_files: Callable[[Record], Iterable[str]] = lambda record: ()
@@ -220,7 +220,6 @@ class Store:
         self.written_replicas = self._holdings.copies.written
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
-        self.move_source = partial(move_source, self._holdings, self._sources)
         self.release_sources = partial(release_sources, self._holdings)
         self.room = self._space.room
         self.request_room = self._space.request
@@ -384,6 +383,12 @@ class Store:
         if self._space.is_plenty():
             self._publishing.private_copies.make_queued()
         self._expand_predecessors()
+
+    def move_source(self, record: Record, copy: Path, path: Path, signature: Signature) -> None:
+        """Switch from a commit's `copy` to the user's file, if that still has this signature."""
+        if move_source(self._holdings, self._sources, record, copy, path, signature):
+            self._publishing.private_copies.committed(record, path, signature.inode)
+            self.keep_copies()
 
     def rescue(self, record: Record) -> None:
         """Copy a deleted file that we still have open, so that it can be delivered and outlives a restart."""

@@ -1,5 +1,7 @@
 """Arrays of weights as bytes, before and after a small dense update."""
 
+from functools import cache
+
 import numpy
 
 from ringgossip.content import floats
@@ -29,3 +31,13 @@ def around(old: bytes, chunk_size: int, index: int = 0) -> floats.Older:
 def mode_of(body: bytes) -> floats.Mode | None:
     """Return the mode of a frame of floats; None for any other body."""
     return floats.Mode(body[3]) if floats.is_frame(body) else None
+
+
+@cache
+def trained(step: int, size: int) -> bytes:
+    """Return bf16 weights after some steps, each of which changes one number in a hundred."""
+    if step == 0:
+        return versions(size, 2)[0]
+    numbers = numpy.frombuffer(trained(step - 1, size), "<u2").copy()
+    numbers[numpy.random.default_rng(step).integers(0, len(numbers), len(numbers) // 100)] += 1
+    return numbers.tobytes()

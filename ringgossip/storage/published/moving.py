@@ -14,25 +14,25 @@ from ringgossip.storage.published.sources import Sources
 
 def move_source(
     holdings: Holdings, sources: Sources, record: Record, copy: Path, path: Path, signature: Signature
-) -> None:
-    """Switch from `copy` to the file at `path`, if that still has the signature with which it was copied."""
+) -> bool:
+    """Switch from `copy` to the file at `path`; return False unless that is still as it was copied."""
     old = holdings.table.version(record)
     if old is None or old.path != copy or old.size != signature.size:
-        return
+        return False
     new = StoredFile(StoredFileKind.USER, path, signature, old.root, old.chunk_size, listing=old.listing)
     try:
         is_unchanged = new.inspect()[0] == signature
     except OSError:
-        return
-    if is_unchanged and holdings.copies.replace(old, new):
-        holdings.index.call(
-            partial(
-                tables.move_source, kind=record.kind, old=str(copy), new=str(path), state=signature.pack()
-            )
-        )
-        for version in list(new.records):
-            holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(version, new)))
-            sources.watch(version, str(path))
+        return False
+    if not is_unchanged or not holdings.copies.replace(old, new):
+        return False
+    holdings.index.call(
+        partial(tables.move_source, kind=record.kind, old=str(copy), new=str(path), state=signature.pack())
+    )
+    for version in list(new.records):
+        holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(version, new)))
+        sources.watch(version, str(path))
+    return True
 
 
 def release_sources(holdings: Holdings, kind: str, paths: Set[Path]) -> Set[Path]:

@@ -3,7 +3,7 @@
 | the source | its copy goes |
 |---|---|
 | is overwritten in place | with its version, or once that is no delta base any more |
-| is a model's first save under a name without a step | also after a day, or when the disk needs the room |
+| may be overwritten in place, and is only needed as a delta base | also after a day, or if room is short |
 | is a new checkpoint in a subfolder on NFS, so we must close it | also when unread, if the source is intact |
 | is deleted, and our descriptor is its last copy | with its version |
 | is about to be displaced by a delivery | with its version |
@@ -20,6 +20,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
@@ -35,7 +36,7 @@ from ringgossip.storage.holdings.table import may_have_weights
 from ringgossip.storage.layout import Space
 
 UNREAD_SECONDS: Final = 600.0
-_FIRST_SAVE_SECONDS: Final = 86400.0
+_PRECAUTION_SECONDS: Final = 86400.0
 _NEW_FOR: Final = 3_600_000  # milliseconds. A folder of older checkpoints is not being rotated quickly.
 _MAX_QUEUED: Final = 4096
 
@@ -43,7 +44,9 @@ _MAX_QUEUED: Final = 4096
 class _Reason(Enum):
     OVERWRITTEN = auto()
     CLOSED = auto()
-    FIRST_SAVE = auto()  # Only the second shows whether the program overwrites, and then the base is gone.
+    # Only its second save shows whether a program overwrites, and then the first is gone. And a commit's own
+    # copy goes once it is sent.
+    PRECAUTION = auto()
 
 
 class PrivateCopies:
@@ -54,6 +57,7 @@ class PrivateCopies:
         self._space = space
         self._temporary_path = temporary_path
         self._queue: deque[tuple[Record, _Reason]] = deque(maxlen=_MAX_QUEUED)
+        self._committed: dict[Path, int] = {}  # the inodes of the user's files
         self._optional: dict[StoredFile, tuple[StoredFile, _Reason]] = {}  # those that go, with their sources
 
     def published(self, record: Record, source: StoredFile, *, is_overwritten: bool, is_first: bool) -> None:
@@ -64,7 +68,15 @@ class PrivateCopies:
         elif is_new_model(record) and source.blocks_removal:
             self._queue.append((record, _Reason.CLOSED))
         elif is_new_model(record) and may_be_saved_again:
-            self._queue.append((record, _Reason.FIRST_SAVE))
+            self._queue.append((record, _Reason.PRECAUTION))
+
+    def committed(self, record: Record, path: Path, inode: int) -> None:
+        """Queue a version that the user's file serves from now on, if it was overwritten in place."""
+        is_overwritten = self._committed.get(path) == inode
+        put_newest(self._committed, path, inode, _MAX_QUEUED)
+        has_copy = len(self._holdings.table.stored_files(record.root)) > 1
+        if is_overwritten and not has_copy and may_have_weights(record):
+            self._queue.append((record, _Reason.PRECAUTION))
 
     def make_queued(self) -> None:
         """Copy the queued versions, the latest first. Blocks."""
@@ -75,8 +87,8 @@ class PrivateCopies:
                 continue
             if reason is _Reason.OVERWRITTEN:
                 self._make(record, source, outlasts_restart=True)
-            elif reason is _Reason.FIRST_SAVE:
-                if self._space.allows_reserve(2 * source.size):  # The second save needs its room too.
+            elif reason is _Reason.PRECAUTION:
+                if self._space.allows_reserve(2 * source.size):  # The next save needs its room too.
                     self._make_optional(record, source, reason)
             elif self._space.allows_reserve(source.size):
                 self._make_optional(record, source, reason)
@@ -128,18 +140,18 @@ class PrivateCopies:
         """Return the copies that have no reader, and whose source can serve the version. Blocks."""
         found = []
         for copy, (source, reason) in list(self._optional.items()):
-            seconds = _FIRST_SAVE_SECONDS if reason is _Reason.FIRST_SAVE else UNREAD_SECONDS
+            seconds = _PRECAUTION_SECONDS if reason is _Reason.PRECAUTION else UNREAD_SECONDS
             if copy.forgotten or copy.records:
                 self._optional.pop(copy, None)
             elif monotonic() >= copy.read_at + seconds and _is_intact(source):
                 found.append(copy)
         return found
 
-    def of_first_saves(self) -> list[StoredFile]:
+    def precautions(self) -> list[StoredFile]:
         """Return the copies that are only a precaution. Never blocks."""
         optional = list(self._optional.items())
-        precautions = (copy for copy, (_, reason) in optional if reason is _Reason.FIRST_SAVE)
-        return [copy for copy in precautions if not copy.forgotten and not copy.records]
+        copies = (copy for copy, (_, reason) in optional if reason is _Reason.PRECAUTION)
+        return [copy for copy in copies if not copy.forgotten and not copy.records]
 
     def _make(
         self, record: Record, source: StoredFile, *, outlasts_restart: bool = False

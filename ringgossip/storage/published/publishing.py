@@ -251,9 +251,9 @@ class Publishing:
         for copy in self.private_copies.unread():
             self._unsigned.delete_private_copy(copy)
 
-    def release_first_save(self) -> bool:
-        """Delete the copy of one first save, to make room; return whether there was one."""
-        for copy in self.private_copies.of_first_saves():
+    def release_precaution(self) -> bool:
+        """Delete one copy that is only a future delta base, to make room; return whether there was one."""
+        for copy in self.private_copies.precautions():
             self._unsigned.delete_private_copy(copy)
             if copy.forgotten:
                 return True

@@ -6,10 +6,8 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 
-import numpy
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -21,7 +19,7 @@ from ringgossip.errors import StoreError
 from ringgossip.storage.holdings import history
 from ringgossip.storage.store import NoRoom, Store
 from ringgossip.storage.upkeep import packing
-from tests.helpers.floats import versions
+from tests.helpers.floats import trained
 from tests.helpers.stores import MIB, content, flip, manifest_of, publish, read_all, receive, record_of
 
 CHUNK = 2**14
@@ -52,14 +50,8 @@ def store(tmp_path: Path) -> Iterator[Store]:
         yield opened
 
 
-@cache
 def weights(step: int, size: int = SIZE) -> bytes:
-    """bf16, of which each step changes one number in a hundred."""
-    if step == 0:
-        return versions(size, 2)[0]
-    numbers = numpy.frombuffer(weights(step - 1, size), "<u2").copy()
-    numbers[numpy.random.default_rng(step).integers(0, len(numbers), len(numbers) // 100)] += 1
-    return numbers.tobytes()
+    return trained(step, size)
 
 
 def save(store: Store, step: int, data: bytes | None = None, name: str = "net.bin") -> Record:

@@ -1,0 +1,95 @@
+"""A worker's history is stored as deltas, and a worker that has missed saves gets one."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.helpers.floats import trained
+from tests.helpers.virtual.machine import Machine
+from tests.helpers.virtual.quiet import until_quiet
+from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, problems
+
+pytestmark = pytest.mark.slow
+
+SIZE = 1_100_000
+WORKER = {"deliver": [MODELS]}
+
+
+async def train(trainer: Machine, step: int, name: str = "net.bin") -> None:
+    (folder := trainer.work / "models").mkdir(exist_ok=True)
+    (folder / name.format(step)).write_bytes(trained(step, SIZE))
+    await until_quiet()
+    await trio.sleep(15)
+
+
+def whole_files(machine: Machine) -> list[str]:
+    return sorted(path.name for path in (machine.data / "replicas").rglob("*") if path.is_file())
+
+
+def entries(machine: Machine) -> list[str]:
+    return [path.suffix for path in (machine.data / "history").iterdir()]
+
+
+@on(a=MIRROR, b=WORKER | {"disk": {"history_bytes": 3 * SIZE // 2}})
+async def test_budget_counts_the_deltas_and_each_version_comes_back(start: Start, a, b) -> None:
+    for step in range(1, 6):
+        await train(a, step)
+    await b.stop()
+    await start(b)
+    await trio.sleep(40)
+    assert whole_files(b) == ["net.bin"] and entries(b) == [".version"] * 4
+    for machine, version in ((b, 2), (a, 3)):
+        found = await machine.peer.wait_for("models", "net.bin", version=version)
+        await trio.sleep(60)
+        assert Path(found.path).read_bytes() == trained(version, SIZE)
+    for version in (4, 1):
+        await a.peer.rollback("models", "net.bin", version)
+        await trio.sleep(15)
+        assert (b.work / "models/net.bin").read_bytes() == trained(version, SIZE)
+    assert "storage" not in " ".join(problems(b))
+
+
+@on(a=MIRROR, b=WORKER)
+async def test_rotated_steps_are_packed_and_rolled_back(start: Start, a, b) -> None:
+    for step in range(1, 5):
+        await train(a, step, "step-{}.bin")
+        (a.work / f"models/step-{step - 1}.bin").unlink(missing_ok=True)
+    await trio.sleep(120)
+    assert whole_files(b) == ["step-4.bin"] and entries(b) == [".version"] * 3
+    for step in (3, 1):
+        await a.peer.rollback("models", f"step-{step}.bin", 1)
+        await trio.sleep(15)
+        assert (b.work / f"models/step-{step}.bin").read_bytes() == trained(step, SIZE)
+
+
+@on(a=MIRROR, b=WORKER)
+async def test_pinned_name_keeps_whole_files(start: Start, a, b) -> None:
+    for step in (1, 2):
+        await train(a, step)
+    assert whole_files(b) == ["net.bin"]
+    await b.peer.pin("models/a/net.bin")
+    await trio.sleep(15)
+    assert whole_files(b) == ["net.bin", "net.bin@1"] and not entries(b)
+
+
+@on(a={"share": [MODELS | {"mirror": True, "commits": True}]}, b=WORKER)
+async def test_commits_of_an_overwritten_file_are_deltas(start: Start, a, b) -> None:
+    for step in (1, 2, 3, 4):
+        await train(a, step)
+        await a.peer.commit(a.work / "models")
+        await trio.sleep(30)
+    assert (b.work / "models/net.bin").read_bytes() == trained(4, SIZE)
+    assert b.peer.status()["counters"]["chunk_bytes_received"] < SIZE
+
+
+@on(a=MIRROR, b=WORKER)
+async def test_worker_that_missed_saves_gets_a_delta(start: Start, a, b) -> None:
+    await train(a, 1)
+    await b.stop()
+    for step in (2, 3, 4):
+        await train(a, step)
+    await start(b)
+    await trio.sleep(30)
+    assert (b.work / "models/net.bin").read_bytes() == trained(4, SIZE)
+    assert 0 < b.peer.status()["counters"]["chunk_bytes_received"] < SIZE / 10
