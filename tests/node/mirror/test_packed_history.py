@@ -1,10 +1,12 @@
 """A worker's history is stored as deltas, and a worker that has missed saves gets one."""
 
+import os
 from pathlib import Path
 
 import pytest
 import trio
 
+from ringgossip._base import clock
 from tests.helpers.floats import trained
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
@@ -18,7 +20,8 @@ WORKER = {"deliver": [MODELS]}
 
 async def train(trainer: Machine, step: int, name: str = "net.bin") -> None:
     (folder := trainer.work / "models").mkdir(exist_ok=True)
-    (folder / name.format(step)).write_bytes(trained(step, SIZE))
+    (path := folder / name.format(step)).write_bytes(trained(step, SIZE))
+    os.utime(path, (clock.wall_time(),) * 2)  # Only a new save gets a base.
     await until_quiet()
     await trio.sleep(15)
 
