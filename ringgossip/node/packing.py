@@ -13,8 +13,6 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 
 _INTERVAL: Final = 2.0
-# Seconds for which a transfer gets the CPU first. A trainer has to pack each save before the next but one.
-_MAX_WAIT: Final = 10.0
 
 
 class HistoryPacker:
@@ -30,20 +28,16 @@ class HistoryPacker:
     async def run(self) -> None:
         """Work until cancelled."""
         moved = self._moved()
-        caught_up_at = trio.current_time()
         while True:
             await next_tick(_INTERVAL)
             await trio.sleep(rest_after(self._visited))
             before = moved
             moved = self._moved()
-            is_busy = moved != before and trio.current_time() < caught_up_at + _MAX_WAIT
             with suppress(StoreError, OperationFailed):  # Disk errors are reported elsewhere.
-                while await self._step(is_busy):
+                while await self._step(is_busy=moved != before):
                     pass
-            if not is_busy:
-                caught_up_at = trio.current_time()
 
-    async def _step(self, is_busy: bool) -> bool:
+    async def _step(self, *, is_busy: bool) -> bool:
         engine = self._engine
         query = engine.core.query
         now = trio.current_time()

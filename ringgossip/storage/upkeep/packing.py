@@ -12,6 +12,7 @@ Unpacking records the whole file in the row first, then renames it into place, a
 """
 
 import contextlib
+import math
 import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
@@ -55,6 +56,10 @@ _PROBES: Final = 8  # chunks that are encoded to estimate the size of an entry
 _MAX_SHARE: Final = 0.75  # of its size. A version that would keep more is not worth the work.
 _MAX_SENT_SHARE: Final = 0.5  # Without a base, bf16 takes two thirds.
 _STEP_SECONDS: Final = 2.0  # Then the core is asked again.
+# Packing gives way to transfers for these seconds, plus the time of its bytes at this rate. It cannot wait
+# for ever: a trainer has to pack each save before the next but one, and a slow link is never idle.
+_PATIENCE: Final = 10.0
+_PATIENCE_RATE: Final = 50e6
 _RETRY_SECONDS: Final = 60.0
 _REPAIR_SECONDS: Final = 600.0  # How long a version waits for its lost base to be downloaded again.
 _MAX_WAITING: Final = 4096
@@ -80,6 +85,7 @@ class Packing:
         self._requested: set[Record] = set()  # needed as whole files since `begin`
         self._swapping: Record | None = None
         self._replaced: dict[Record, Record] = {}  # our earlier saves, with their successors
+        self._waiting_since = math.inf
         self._retry_at: dict[Record, float] = {}
         self._baseless_since: dict[StoredFile, float] = {}
 
@@ -139,14 +145,24 @@ class Packing:
         for stored in self._history.on_dropped_bases():
             for record in stored.records[:1]:
                 yield record, partial(self._pack, record, stored)
-        if is_busy:
-            return
-        for earlier in list(self._replaced):
-            yield earlier, partial(self._keep_sent, earlier)
+        replaced = list(self._replaced)
         # The oldest first, so that each base is still a whole file.
-        for record in sorted(filter(self._is_worth_trying, packable), key=lambda one: one.attrs.published_at):
+        earlier = sorted(filter(self._is_worth_trying, packable), key=lambda one: one.attrs.published_at)
+        if is_busy and self._may_wait([*replaced, *earlier]):
+            return
+        for record in replaced:
+            yield record, partial(self._keep_sent, record)
+        for record in earlier:
             if (whole := self._table.version(record)) is not None and whole.entry is None:
                 yield record, partial(self._pack, record, whole)
+        self._waiting_since = math.inf
+
+    def _may_wait(self, records: list[Record]) -> bool:
+        if not records:
+            return False
+        self._waiting_since = min(self._waiting_since, monotonic())
+        patience = _PATIENCE + sum(record.size for record in records) / _PATIENCE_RATE
+        return monotonic() < self._waiting_since + patience
 
     def _is_worth_trying(self, record: Record) -> bool:
         stored = self._table.version(record)

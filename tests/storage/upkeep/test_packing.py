@@ -102,6 +102,14 @@ def test_requested_version_gets_its_file_back(store: Store) -> None:
     assert not store.packing.is_packed(second), "the core's answer was older than the request"
 
 
+def test_packing_gives_way_to_transfers_for_a_while(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, _ = save(store, 1), save(store, 2)
+    for now, is_packed in ((0.0, False), (5.0, False), (15.0, True)):
+        monkeypatch.setattr(packing, "monotonic", lambda now=now: now)
+        store.packing.step([old], (), is_busy=True)
+        assert store.packing.is_packed(old) == is_packed
+
+
 def test_rollback_needs_no_download(store: Store) -> None:
     records = packed_saves(store, 3)
     again = record_of(manifest_of(weights(1), CHUNK), sequence=4, attrs=VersionAttributes(published_at=4000))
