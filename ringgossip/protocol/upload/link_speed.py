@@ -18,7 +18,9 @@ from ringgossip._base.backoff import Backoff
 CODEC_RATE = 250e6  # bytes per second; one core compresses games at 200 MB/s, and makes deltas at 330
 SMALL_CHUNK = 64 * 1024  # the chunk size of databases and growing files
 _SMALL_CHUNK_CODEC_RATE = 125e6
-_BUSY_CODEC_RATE = 50e6  # An estimate for a machine whose event loop lags.
+# Estimates for a machine whose event loop lags: for small chunks, and for weights, which outrun 1 Gbit/s.
+_BUSY_CODEC_RATE = 50e6
+_BUSY_FLOATS_RATE = 180e6
 _MAX_GUESSED_RATIO = 8  # Games shrink to a quarter, and sparse deltas to far less.
 _SAMPLE = 64 * 2**20  # bytes on the wire; far more than buffers absorb, or a stalling disk holds up
 _GUESS_SAMPLE = 4 * 2**20  # Short, since all of it has to be compressed.
@@ -84,7 +86,9 @@ class LinkSpeed:
         self._waited += waited
         self._elapsed += waited if elapsed is None else elapsed
         sample = _GUESS_SAMPLE if is_guess and not self.is_fast else _SAMPLE
-        rate = _BUSY_CODEC_RATE if lagging and self.is_fast else CODEC_RATE
+        rate = CODEC_RATE
+        if lagging and self.is_fast:
+            rate = _BUSY_CODEC_RATE if self._has_small_chunks else _BUSY_FLOATS_RATE
         allowed = max(sample, self._bytes) / rate
         if self.is_on_trial:
             allowed = min(allowed, self._bytes / rate + _GUESS_SLACK)

@@ -87,12 +87,21 @@ def test_link_that_keeps_up_only_with_compressed_chunks_is_rarely_tried_raw() ->
     assert 0 < raw < 300
 
 
-@pytest.mark.parametrize("lagging", [False, True])
-def test_busy_machine_expects_less_of_its_compressor(lagging: bool) -> None:
+@pytest.mark.parametrize(
+    ("chunk_size", "rate", "lagging", "is_fast"),
+    [
+        (65536, 117e6, False, False),
+        (65536, 117e6, True, True),
+        (MIB, 117e6, True, False),
+        (MIB, 200e6, True, True),
+    ],
+)
+def test_busy_machine_expects_less_of_its_compressor(chunk_size, rate, lagging: bool, is_fast: bool) -> None:
     speed = LinkSpeed()
+    speed.expect(chunk_size)
     speed.add(64 * MIB, 0.0)
-    speed.add(64 * MIB, 64 * MIB / 117e6, lagging)
-    assert speed.is_fast is lagging
+    speed.add(64 * MIB, 64 * MIB / rate, lagging)
+    assert speed.is_fast is is_fast
 
 
 @pytest.mark.parametrize(
