@@ -136,7 +136,8 @@ def encode(
 ) -> Encoded | None:
     """Encode a chunk; return None if it does not look like numbers.
 
-    `Mode.SMALL` is used if `Mode.FAST` would leave more than the share `small_above` of the chunk.
+    `Mode.SMALL` is used if `Mode.FAST` would leave more than the share `small_above` of a chunk of 16-bit
+    numbers. Its time goes by their count, so half of that share suffices for 32 bits.
     """
     if len(chunk) < _MIN_LENGTH:
         return None
@@ -187,12 +188,13 @@ def _compressed(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 def _mode_for(sample: bytes, old_sample: bytes, layout: Layout, small_above: float) -> Mode:
     is_related = _likeness(layout.high_bytes(sample), layout.high_bytes(old_sample)) >= _SURELY_RELATED
-    if is_related and small_above >= 1:
+    has_choice = small_above < 1 and layout != _BYTES
+    if is_related and not has_choice:
         return Mode.FAST
     size = len(pack(sample, Mode.FAST, layout, old_sample))
     if not is_related and len(pack(sample, Mode.ALONE, layout)) <= size:
         return Mode.ALONE
-    if layout != _BYTES and size > small_above * len(sample):
+    if has_choice and size > small_above * len(sample) * 2 / layout.width:
         return Mode.SMALL
     return Mode.FAST
 

@@ -35,7 +35,8 @@ _MAX_RATE = 1e9  # bytes per second; bounds a sample in which the socket was nev
 _SMALL_TRANSFER = 4 * 2**20  # bytes; compressing them takes 20 ms
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 SLOW_LINE = 50e6
-_SMALL_MODE_RATE = 200e6  # bytes per second that one core encodes in the small mode of `content/floats.py`
+# Bytes of bf16 per second in the small mode of `content/floats.py`: on one core, and if the event loop lags.
+_SMALL_MODE_RATE, _BUSY_SMALL_MODE_RATE = 200e6, 100e6
 # A link that our CPU kept idle seems infinitely fast. One such sample must not outweigh several slow ones.
 _MAX_SAMPLE_RATE = 1.5 * SLOW_LINE
 # The fraction of a chunk that compression must save on a fast link. Games shrink by more than this, and model
@@ -109,11 +110,13 @@ def least_gain(rate: float, metered: bool) -> float:
     return 0.0 if metered or is_slow(rate) else _LARGE_GAIN
 
 
-def small_above(rate: float, metered: bool) -> float:
+def small_above(rate: float, metered: bool, lagging: bool) -> float:
     """Return the share of a chunk from which the small mode finishes first. Arguments as in `least_gain`."""
     if metered:
         return 0.0
-    return rate / _SMALL_MODE_RATE if is_slow(rate) else 1.0
+    if not is_slow(rate):
+        return 1.0
+    return rate / (_BUSY_SMALL_MODE_RATE if lagging else _SMALL_MODE_RATE)
 
 
 def is_slow(rate: float) -> bool:

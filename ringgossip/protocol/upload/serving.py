@@ -495,12 +495,17 @@ class Serving:
                 least_gain=least,
                 related_only=related_only,
                 tries_floats=tries_floats,
-                small_above=small_above(rate, is_metered),
+                small_above=self._small_above(requester, is_metered),
                 keep_base=self._has_late_holders(record),
             )
         else:
             send = SendChunk(*chunk, count=len(span))
         return [send, *self._charge(requester, on_wire, now)]
+
+    def _small_above(self, requester: Requester, is_metered: bool) -> float:
+        """A trainer always lags, so here its slow samples count. The encoder is expected to be slow too."""
+        rates = filter(None, (self._rate_to(requester), requester.line_with_lag.meter.rate))
+        return small_above(min(rates, default=0.0), is_metered, lagging=self._lag.slack > 0)
 
     def _take_span(self, requester: Requester, first: QueuedChunk, chunk_size: int) -> list[QueuedChunk]:
         """Return an uncompressed chunk, and the queued chunks that go with it."""
@@ -653,6 +658,7 @@ class Serving:
     ) -> None:
         lagging = self._lag.slack > 0
         requester.line.moved(length, seconds, now, lagging)
+        requester.line_with_lag.moved(length, seconds, now)
         is_local = requester.rtt < LOCAL_RTT
         guesses = may_guess and requester.speed.guesses(is_local=is_local, length=length, saved=saved)
         elapsed = now - requester.measured_at

@@ -120,6 +120,7 @@ class Requester:
     # The roots that it is downloading, and of which it wants us to announce new chunks. An ordered set.
     interests: dict[bytes, None] = field(default_factory=dict)
     line: SendRate = field(default_factory=SendRate)  # measured on its link; a slow link gets compression
+    line_with_lag: SendRate = field(default_factory=SendRate)  # also from the samples that `line` discards
     speed: LinkSpeed = field(default_factory=LinkSpeed)
     measured_at: float = 0.0  # the end of the last wait reported to `speed`
     # Its rate including pauses, for status displays.

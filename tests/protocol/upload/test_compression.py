@@ -133,6 +133,19 @@ def test_small_mode_is_for_slow_or_metered_links() -> None:
     assert small_above(budget=Budget(send_bytes_per_day=10**12)) == 0
 
 
+def test_busy_trainer_finds_a_slow_link_and_asks_more_of_the_small_mode() -> None:
+    def small_above(slack: float) -> float:
+        machine = serving()
+        machine._lag.slack = slack
+        for request in range(1, 4):
+            ask(machine, request=request, indices=(request,), compressed=False)
+            machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
+        [chunk] = granted(ask(machine, request=4, indices=(0,), compressed=True))
+        return chunk.small_above
+
+    assert small_above(0.0) < small_above(0.5) < 1
+
+
 def test_weights_are_tried_as_floats_on_any_link_and_games_on_none() -> None:
     def tries(record, **more) -> bool:
         machine = serving(**more)
