@@ -7,6 +7,7 @@ it, even if it is no longer the copy of any version.
 import re
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable
+from itertools import islice
 from threading import RLock
 from typing import Final
 
@@ -21,6 +22,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 
 _DIGITS: Final = re.compile("[0-9]+")
+_MAX_BASES: Final = 64  # versions of a name that are tried for each chunk; a history may have thousands
 _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are remembered
 
 
@@ -263,7 +265,8 @@ class StoredFiles:
         with self._lock:
             keys = self.keys_of(root)
             records = self.records_with(root)
-            found = [stored.root for key in keys for stored in self._versions.get(key, {}).values()]
+            latest = (islice(reversed(self._versions.get(key, {}).values()), _MAX_BASES) for key in keys)
+            found = [stored.root for stored_files in latest for stored in stored_files]
             found += [self._previous[key][0] for key in keys if key in self._previous]
             found += [stored.root for record in records[:1] for stored in self.relatives(record)]
         return [other for other in dict.fromkeys(found) if other != root]
