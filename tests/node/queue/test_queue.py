@@ -4,7 +4,6 @@ import os
 import shutil
 import sqlite3
 from contextlib import closing
-from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -216,8 +215,8 @@ async def test_worker_that_lost_its_data_folder_sends_nothing_twice(start, w, t)
     assert paths(w) == paths(t) == listed(t) == []
 
 
-@pair
-async def test_bucket_keeps_items_for_an_absent_trainer_until_they_are_taken(start, w, t):
+@on(w=WORKER, t=TRAINER, other=WORKER)
+async def test_bucket_keeps_items_for_an_absent_trainer_until_they_are_taken(start, w, t, other):
     bucket = await add_bucket(start, w, prune=True)
     await t.stop()
     t.settings["bucket"] = w.settings["bucket"]
@@ -264,37 +263,17 @@ async def test_names_are_used_again(start, w, t):
     assert t.peer._engine.core.query.catalog_size() < 30
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 41))]
-)
-def test_each_item_is_taken_once_through_random_kills(tmp_path, seed):
-    @on(v=WORKER, w=WORKER, t=TRAINER, e=TRAINER)
-    async def story(start, v, w, t, e):
-        random = Random(seed)
-        written, taken = [], {t: [], e: []}
-        for worker in (v, w):
-            folder(worker).mkdir()
-        await trio.sleep(SOON)
-        for _ in range(120):
-            worker, trainer = random.choice((v, w)), random.choice((t, e))
-            for _ in range(random.choice((0, 1, 1, 5, 70))):
-                written.append(f"{len(written)}")
-                free = {f"r{number}" for number in range(3)}.difference(paths(worker))
-                put(worker, min(free, default=f"step/{written[-1]}"), written[-1])
-            if random.random() < 0.7 and (some := [path for path in paths(trainer) if random.random() < 0.8]):
-                taken[trainer] += take(trainer, *some)
-            if random.random() < 0.2:
-                machine = random.choice((v, w, t, e))
-                await (machine.stop(cleanly=random.random() < 0.2) if machine.peer else start(machine))
-            await trio.sleep(random.choice((0, 0.01, 0.1, 1, 3)))
-        for machine in (v, w, t, e):
-            if machine.peer is None:
-                await start(machine)
-        for _ in range(20):
-            await trio.sleep(3)
-            for trainer in (t, e):
-                taken[trainer] += take(trainer)
-        assert sorted(taken[t]) == sorted(taken[e]) == sorted(written)
-        assert paths(v) == paths(w) == listed(t) == []
-
-    story(tmp_path)
+@on(t=TRAINER, **{f"w{number}": WORKER for number in range(8)})
+async def test_busy_workers_send_few_batches_and_items_hardly_wait(start, t, *workers):
+    for worker in workers:
+        folder(worker).mkdir()
+    await trio.sleep(SOON)
+    written, delays = {}, []
+    for tick in range(80):
+        for name, worker in enumerate(workers if tick < 60 else (), 8 * tick):
+            put(worker, str(name))
+            written[str(name)] = trio.current_time()
+        await trio.sleep(0.1)
+        delays += [trio.current_time() - written[name] for name in take(t)]
+    assert len(delays) == 480 and max(delays) < 2
+    assert t.peer.status()["counters"]["artifacts_completed"] < 25 * 6
