@@ -8,6 +8,7 @@ import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 
 import trio
@@ -18,7 +19,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.named_paths import link_metadata
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
-from ringgossip.content.record import GROWING
+from ringgossip.content.record import GROWING, ArtifactKey
 from ringgossip.errors import (
     ArtifactRefused,
     OperationFailed,
@@ -29,7 +30,6 @@ from ringgossip.errors import (
     UsageError,
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
-from ringgossip.folders.sharing.finished_files import sending_of
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import (
     Evidence,
@@ -42,6 +42,7 @@ from ringgossip.folders.sharing.reading import (
 from ringgossip.folders.sharing.records import ShareRecords
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.folders.sharing.targets import assign_target
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -172,7 +173,8 @@ class Attempts:
         metadata = share.metadata if reference is None else {**share.metadata, **reference.metadata}
         if is_link and is_folder and share.mirror:
             metadata = {**metadata, IS_SYMLINK: True}
-        if link_to := self.scanner.folders.links.get(name, ""):
+        links = self.scanner.links if share.sends_tree else self.scanner.folders.links
+        if link_to := links.get(name, ""):
             metadata = {**metadata, **link_metadata(link_to)}
         # The program may have begun its next save since the scan. The rest of this one then joins that.
         is_of_a_save = earlier is not None and not KINDS[share.kind].appends
@@ -193,7 +195,9 @@ class Attempts:
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
-            reading=seen.reading._replace(link_to=link_to, in_batch=in_batch, sending=sending_of(share)),
+            reading=seen.reading._replace(
+                link_to=link_to, in_batch=in_batch, finished_only=is_named_kind(share.kind)
+            ),
             expected=self._expectation(name, signature),
             earlier=earlier,
             after=after,
@@ -243,13 +247,13 @@ class Attempts:
             if self.deliveries is None:
                 return False
             delivered = [path for path in paths if await self.deliveries.owns(path)]
-            if not delivered:
-                files = [path.removeprefix(name) for path in self.scanner.paths_of(name)]
-                if self.deliveries.lacks_skipped(real, files):
-                    raise OperationFailed(
-                        "it was delivered without the files that this node skips, and other nodes would lose "
-                        "those: change it on a node that has them, or rename it"
-                    )
+            paths_inside = filterfalse(self.scanner.selection.ignores_any, self.scanner.paths_of(name))
+            inside = [self.scanner.top / path for path in paths_inside] if delivered else []
+            extended = self.deliveries.with_addition(inside)
+            if not delivered or extended is not None:
+                self._require_publishable(name, real, extended)
+                if extended is not None and name.endswith("/"):
+                    await self.deliveries.give_up(inside)
                 return False
             if delivered == [real] and self._is_counting_link(name, real):
                 # No program has saved it here. Like a file found at startup, it must not replace a newer one.
@@ -266,6 +270,22 @@ class Attempts:
                 self.copies.note_delivered(name)
             self.settling.refused.pop(name, None)
         return True
+
+    def _require_publishable(self, name: str, real: Path, extended: ArtifactKey | None) -> None:
+        """Raise `OperationFailed` if a program's change to a delivered folder would harm other nodes.
+
+        `extended` is that folder, if the program has only added files. They travel with a new version of it.
+        """
+        files = [path.removeprefix(name) for path in self.scanner.paths_of(name)]
+        if self.deliveries is not None and self.deliveries.lacks_skipped(real, files):
+            raise OperationFailed(
+                "it was delivered without the files that this node skips, and other nodes would lose "
+                "those: change it on a node that has them, or rename it"
+            )
+        if extended is not None and extended.kind == self.share.kind and not name.endswith("/"):
+            raise OperationFailed(
+                f"it was added to {extended.name}, which travels whole: mirror this folder, or move the file"
+            )
 
     def _is_counting_link(self, name: str, real: Path) -> bool:
         """Return whether a name is a symlink to a model file, and readers get that name from us.

@@ -54,7 +54,12 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
-        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"")),
+        (
+            None,
+            SimpleNamespace(
+                warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"", metadata={}
+            ),
+        ),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]
@@ -119,7 +124,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
     (shared / "more").symlink_to(outside)
     (shared / "gone.pth").symlink_to("nothing")
     (shared / "circle.pth").symlink_to("circle.pth")
-    (shared / "con.pth").write_bytes(b"x")
+    (shared / os.fsdecode(b"\xff.pth")).write_bytes(b"x")
     (shared / "loop").symlink_to(shared)
     (shared / "notes.txt").symlink_to("nothing")
     (shared / "games.pth-wal").write_bytes(bytes.fromhex("377f0682"))
@@ -132,7 +137,7 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
         "more": Saying("link ... out of the shared folder"),
         "gone.pth": "it is a broken symlink",
         "circle.pth": Saying("cannot be read ... symbolic links"),
-        "con.pth": "'con.pth' is reserved by Windows",
+        os.fsdecode(b"\xff.pth"): "it is not valid UTF-8",
     }
 
 
@@ -174,8 +179,8 @@ async def test_a_file_renamed_into_a_shared_folder_arrives_at_the_other_peer(con
 async def test_skipped_files_are_in_the_status_until_fixed(configs, tmp_path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
-    for name in ("Best.pth", "best.pth", "con.pth"):
-        (shared / name).write_bytes(b"1" * 99)
+    (shared / "cut.pth").write_bytes(b"PK\x03\x04 cut")
+    (shared / "gone.pth").symlink_to("best.pth")
     share = (ShareFolder(kind="models", folder=shared, match="*.pth", settle_seconds=0.1),)
 
     async def skipped(peer, count: int) -> dict[str, str]:
@@ -184,12 +189,10 @@ async def test_skipped_files_are_in_the_status_until_fixed(configs, tmp_path) ->
 
     async with open_runtime_peer(configs("alice", share=share)) as peer:
         found = await skipped(peer, 2)
-        assert found.pop("con.pth") == "'con.pth' is reserved by Windows"
-        [(twin, why)] = found.items()
-        assert f"conflicts with {twin.swapcase()[0]}est.pth" in why
-        (shared / "con.pth").rename(shared / "conv.pth")
-        assert list(await skipped(peer, 1)) == [twin]
-        (shared / twin).unlink()
+        assert found == {"gone.pth": "it is a broken symlink", "cut.pth": Saying("truncated")}
+        (shared / "best.pth").write_bytes(b"1" * 99)
+        assert list(await skipped(peer, 1)) == ["cut.pth"]
+        (shared / "cut.pth").unlink()
         await skipped(peer, 0)
 
 
@@ -377,20 +380,19 @@ def test_startup_error_propagates_from_the_thread(configs, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("name", "other", "collide"),
     [
-        ("Games.db", "games.db", True),
+        ("Games.db", "games.db", False),
         ("games.db", "games.db", False),
-        ("STRASSE", "straße", True),
-        ("a", "A/b", True),
+        ("a", "a/b", True),
         ("a/b", "a", True),
         ("ab", "a", False),
         ("a/b", "a/c", False),
         ("a/", "a", True),  # a folder artifact and a file
-        ("a/", "A/b", True),
+        ("a/", "a/b", True),
         ("a/b", "a/", True),
         ("a/", "a/", False),
     ],
 )
-def test_names_collide_case_insensitively(name: str, other: str, collide: bool) -> None:
+def test_a_file_and_a_folder_of_one_name_collide(name: str, other: str, collide: bool) -> None:
     names = OwnNames()
     for published in ("unrelated", other):
         names.add("models", published)
@@ -401,14 +403,14 @@ def test_names_collide_case_insensitively(name: str, other: str, collide: bool) 
 def test_of_two_names_that_are_published_at_once_one_is_refused() -> None:
     names = OwnNames()
     with names.claim("models", "best.pth"):
-        with names.claim("models", "other.pth"), names.claim("npz", "Best.pth"):
+        with names.claim("models", "other.pth"), names.claim("npz", "best.pth/a"):
             pass
         with (
-            pytest.raises(OperationFailed, match=r"Best\.pth conflicts with best\.pth"),
-            names.claim("models", "Best.pth"),
+            pytest.raises(OperationFailed, match=r"best\.pth/a conflicts with best\.pth"),
+            names.claim("models", "best.pth/a"),
         ):
             pass
-    with names.claim("models", "Best.pth"):  # The first one failed: it was never added.
+    with names.claim("models", "best.pth/a"):  # The first one failed: it was never added.
         pass
 
 
@@ -522,6 +524,6 @@ def test_own_names_forget_what_is_archived() -> None:
     names = OwnNames(is_archived=lambda kind, name: name.startswith("job"))
     for name in "Best", *(f"job-{number}/games.db" for number in range(100)):
         names.add("games", name)
-    assert len(names._at) + len(names._below) < 6 and list(names.conflicting_names("games", "best")) == [
+    assert len(names._at) + len(names._below) < 6 and list(names.conflicting_names("games", "Best/a")) == [
         "Best"
     ]
