@@ -36,6 +36,7 @@ results of slow effects come back as inputs of `PeerCore`:
                                  `final` if the content is at fault rather than the disk
     (a held copy is damaged)     copy_lost(record, reason, now, whether the user deleted its source)
     (an unknown file is a copy)  copy_found(record, now)
+    (the history became deltas)  history_packed(bytes of each such version, now)
     (a source stays deleted)     source_deleted(record, now), repeated while we hold the version
     SendPledges(peer, copies)    (the driver checks the files, and sends the Pledged messages itself)
     CheckLocation(record, place, peer)  looked(record, path or None, reason, now)
@@ -169,8 +170,8 @@ class SendChunk:
     is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too. With
     `related_only`, the peer may not read everything: seek the base only in versions related to `root`.
 
-    Byte planes that are already encoded may be sent instead. With `try_planes`, the link is also slow enough
-    to encode them.
+    With `tries_floats`, it is sent in the encoding of `content/floats.py` if that is smaller, and in its
+    small mode if the fast one would leave more than the share `small_above`.
 
     With a `count` above 1 the body is an uncompressed span (`content/chunk_spans.py`) of `length` bytes.
     """
@@ -184,7 +185,8 @@ class SendChunk:
     base: bytes = b""
     least_gain: float = 0.0
     related_only: bool = False
-    try_planes: bool = False
+    tries_floats: bool = False
+    small_above: float = 1.0
     keep_base: bool = False  # Backup holders will name this base after the store has dropped it.
     count: int = 1
 
@@ -935,5 +937,6 @@ class Restored:
     keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
     history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
+    packed: Mapping[Record, int] = field(default_factory=dict)  # the bytes of the `holdings` that are deltas
     gaps: Mapping[Record, Gaps] = field(default_factory=dict)  # of the `holdings` that are thin copies
     archive: ArchiveStore | None = None  # the ended records that `records` leaves out

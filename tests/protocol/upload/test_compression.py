@@ -123,14 +123,38 @@ def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
     assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
 
 
-def test_planes_are_tried_only_on_a_slow_link() -> None:
-    def tries(**more) -> bool:
+def test_small_mode_is_for_slow_or_metered_links() -> None:
+    def small_above(**more) -> float:
         [chunk] = granted(ask(serving(**more), request=1, indices=(0,), compressed=True))
-        return chunk.try_planes
+        return chunk.small_above
 
-    assert tries(rate=SLOW_LINE / 2)
-    assert not tries(rate=2 * SLOW_LINE) and not tries()
-    assert not tries(budget=Budget(send_bytes_per_day=10**12))
+    assert small_above() == small_above(rate=2 * SLOW_LINE) == 1
+    assert 0 < small_above(rate=SLOW_LINE / 20) < small_above(rate=SLOW_LINE / 2) < 1
+    assert small_above(budget=Budget(send_bytes_per_day=10**12)) == 0
+
+
+def test_busy_trainer_finds_a_slow_link_and_asks_more_of_the_small_mode() -> None:
+    def small_above(slack: float) -> float:
+        machine = serving()
+        machine._lag.slack = slack
+        for request in range(1, 4):
+            ask(machine, request=request, indices=(request,), compressed=False)
+            machine.chunk_sent(A, request, request, CHUNK, 0.4 * request, 0.4)
+        [chunk] = granted(ask(machine, request=4, indices=(0,), compressed=True))
+        return chunk.small_above
+
+    assert small_above(0.0) < small_above(0.5) < 1
+
+
+def test_weights_are_tried_as_floats_on_any_link_and_games_on_none() -> None:
+    def tries(record, **more) -> bool:
+        machine = serving(**more)
+        machine._inventory.add(record)
+        [chunk] = granted(machine.receive(GetChunks(1, record.root, (0,), 2, True, b""), A, LinkId(1), 0.0))
+        return chunk.tries_floats
+
+    assert tries(Origin().record(manifest_of(4, "weights"), "net.pt", "models"))
+    assert not tries(RECORD, rate=SLOW_LINE / 2)
 
 
 def test_short_last_chunk_starts_no_cooldown() -> None:

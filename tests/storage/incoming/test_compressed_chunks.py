@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.content import chunks, planes
+from ringgossip.content import chunks, floats
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.store import Store
-from tests.helpers.floats import versions
+from tests.helpers.floats import around, versions
 from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
 OLD = content(2 * MIB + 1000)
@@ -71,8 +71,7 @@ def test_publisher_keeps_only_the_previous_version(store: Store, tmp_path: Path)
         if number:
             store.drop(records[number - 1], superseded=True)
         found = [store.find_chunk(hash_bytes(one[:MIB])) is not None for one in bodies[: number + 1]]
-        # The first version was not copied: the store could not know yet that the file gets overwritten.
-        assert found == [False] * (number - 1) + [number != 1] * (number > 0) + [True]
+        assert found == [False] * (number - 1) + [True] * min(2, number + 1)
     assert store.find_chunk(hash_bytes(bodies[2][:MIB]), records[-1].root, 0) == bodies[2][:MIB]
     assert read_all(store, records[-1]) == bodies[-1]
     copies = list((store.data / "published").iterdir())
@@ -93,8 +92,8 @@ def test_a_file_that_is_replaced_needs_no_copy(store: Store, tmp_path: Path) -> 
         fresh.write_bytes(content(MIB, seed=number))
         fresh.rename(path)
         records.append(publish(store, path, sequence=number))
-        store.keep_copies()
     store.drop(records[0], superseded=True)
+    store.keep_copies()
     assert list((store.data / "published").iterdir()) == []
     assert store.find_chunk(hash_bytes(content(MIB, seed=1))) == content(MIB, seed=1)
 
@@ -127,10 +126,25 @@ def test_base_of_a_dense_update_is_kept_to_serve_the_delta(store: Store) -> None
     assert store.older(record) is not None
     store.begin_partial(record, manifest, first.root)
     for index in range(4):
-        body = planes.encode(*(memoryview(data)[index * MIB :][:MIB] for data in (new, old)), MIB)
-        assert body is not None and len(body) > MIB / 4
+        body = floats.encode(memoryview(new)[index * MIB :][:MIB], around(old, MIB, index)).frame
+        assert len(body) > MIB / 4
         assert store.verify_and_write(record.root, index, memoryview(body[:-1]), None) is False
         assert store.verify_and_write(record.root, index, memoryview(body), None)
     assert store.finalise(record).read_bytes() == new
     store.drop(first)
     assert store.find_chunk(hash_bytes(old[:MIB]), record.root, 0, True) == old[:MIB]
+
+
+def test_shifted_delta_needs_the_same_neighbour(store: Store) -> None:
+    old, new = versions(3 * MIB)
+    first, _ = receive(store, old)
+    new = new[192:]
+    manifest = manifest_of(new)
+    record = record_of(manifest, sequence=2)
+    store.reserve(record)
+    store.begin_partial(record, manifest, first.root)
+    for senders, verdict in ((old[:MIB] + old[::-1], None), (old, True)):
+        frame = floats.encode(memoryview(new)[:MIB], around(senders, MIB)).frame
+        assert len(frame) < MIB / 2
+        assert store.verify_and_write(record.root, 0, memoryview(frame), None) is verdict
+    assert store.find_neighbour(hash_bytes(old[:MIB]), record.root, 0, -1) is None
