@@ -171,9 +171,10 @@ def test_large_index_is_rebuilt_after_a_query_hits_damage(
     with closing(sqlite3.connect(path)) as database:
         query = "SELECT rootpage FROM sqlite_master WHERE name = ?"
         [(page,)] = database.execute(query, (table,)).fetchall()
+        [page_bytes] = database.execute("PRAGMA page_size").fetchone()
     with path.open("r+b") as file:
-        file.seek((page - 1) * 4096)
-        file.write(b"\xff" * 4096)
+        file.seek((page - 1) * page_bytes)
+        file.write(b"\xff" * page_bytes)
     if table != "records":
         # Startup does not read this table. A later query hits the damage, and the next start rebuilds.
         with Store.open(tmp_path / "data") as store, pytest.raises(StoreError, match="restart the peer"):
