@@ -264,7 +264,7 @@ def wait_command(
             found = client.wait_for_all(kind, timeout=timeout, set_aside=set_aside)
         for warning in dict.fromkeys(one.warning for one in found if one.warning):
             note(f"warning: {warning}")
-        if not found:
+        if not found and not is_named_kind(kind):  # That has a first file, or is a queue.
             note(f"warning: this node knows of no {kind} to deliver")
         paths = "\n".join(str(one.path) for one in found)
         emit({"artifacts": [one.as_dict() for one in found]}, as_json, lambda: paths, is_file=True)

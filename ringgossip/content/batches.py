@@ -4,7 +4,9 @@ A worker sends millions of rollouts, and the catalog never forgets a name. So an
 files, the *items*, into a *batch*: one artifact, under the lowest *slot* number that is free.
 
     batch   = the items' bytes, msgpack [number, [item, ...]], the length of that in 4 bytes
-    item    = [path, size, mtime in nanoseconds, inode, is executable, BLAKE3 of its bytes]
+    item    = [path, size, mtime in nanoseconds, inode, is executable, BLAKE3 of its bytes, start]
+
+An item is a whole file, or the lines from byte `start` on, if earlier items have those before.
 
 An inbox states which items its program has taken. One record has the *receipts* for a page of an author's
 slots. It is a tombstone, so nothing is downloaded, and it needs no right to publish.
@@ -19,6 +21,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.names import is_reserved
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 
@@ -42,6 +45,11 @@ class Item(NamedTuple):
     inode: int
     is_executable: bool
     digest: bytes
+    start: int
+
+    @property
+    def file_size(self) -> int:
+        return self.start + self.size
 
     @property
     def id(self) -> bytes:
@@ -135,10 +143,10 @@ def unpack_items(packed: bytes, batch: Record) -> list[Item]:
 
 
 def _is_valid(item: Item) -> bool:
-    if list(map(type, item)) != [str, int, int, int, bool, bytes]:
+    if list(map(type, item)) != [str, int, int, int, bool, bytes, int]:
         return False
     components = item.path.split("/")
-    leads_out = any(part in ("", ".", "..") or part.startswith(".ringgossip") for part in components)
+    leads_out = any(part in ("", ".", "..") or is_reserved(part) for part in components)
     return item.size >= 0 and abs(item.modified_ns) < 2**63 and not leads_out and "\0" not in item.path
 
 

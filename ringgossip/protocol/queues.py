@@ -111,10 +111,10 @@ class Queues:
             if id_ in page.receipts and (before is None or page.record.attrs.published_at < 1000 * before)
         }
 
-    def taken(self, batch: Record, before: float | None = None) -> int:
+    def taken(self, batch: Record) -> int:
         """Return the bit set of the items that any inbox has had taken."""
         taken = 0
-        for receipt in self.receipts(batch, before).values():
+        for receipt in self.receipts(batch).values():
             taken |= receipt.taken
         return taken & all_items(batch)
 

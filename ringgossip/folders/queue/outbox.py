@@ -1,7 +1,7 @@
 """Decide which files of an outbox are finished, and which of them make the next batch.
 
 A file is finished when no program has it open for writing, and it was renamed into place or has settled.
-Text and databases are no exception. Each state of a path is an item of its own.
+Text and databases are no exception. Each state of a path is an item of its own, or only its new lines are.
 
 Each batch costs a download, a receipt, and a record on every member, so finished files wait briefly for
 company. That pause grows with the busy workers, so that all together sign about 25 batches a second. It also
@@ -21,6 +21,7 @@ _PAUSE_PER_AUTHOR: Final = 0.04
 _PAUSE_PER_BATCH: Final = 0.001
 _FULL_BYTES: Final = 16 << 20
 _WRITER_POLL: Final = 0.5  # seconds
+_BRIEFLY: Final = 0.5  # A temporary file that had a `chmod` looks like a renamed one, but does not stay.
 
 
 class Found(NamedTuple):
@@ -28,12 +29,14 @@ class Found(NamedTuple):
 
     signature: Signature
     is_renamed: bool  # into place, and not written since
+    seems_renamed: bool  # There was no event, as in a new subfolder, and its ctime is after its mtime.
     is_open: bool  # for writing
 
 
 class _Unfinished(NamedTuple):
     signature: Signature
     since: float
+    wait: float
     check_at: float
 
 
@@ -57,7 +60,7 @@ class OutboxFiles:
         if self._finished.get(path) == signature or self._refused.get(path, (None,))[0] == signature:
             return True
         item = self._packed.get(path)
-        if item is None or (item.size, item.modified_ns) != (signature.size, signature.mtime):
+        if item is None or (item.file_size, item.modified_ns) != (signature.size, signature.mtime):
             return False
         return self._inodes.setdefault(path, signature.inode) == signature.inode
 
@@ -66,15 +69,18 @@ class OutboxFiles:
         for path in sorted(
             files, key=lambda path: (files[path].signature.ctime, files[path].signature.mtime)
         ):
-            signature, is_renamed, is_open = files[path]
+            signature, is_renamed, seems_renamed, is_open = files[path]
             before = self._unfinished.get(path)
             since = before.since if before is not None and before.signature == signature else now
+            wait = min(_BRIEFLY, self._settle_seconds) if seems_renamed else self._settle_seconds
+            if before is not None:
+                wait = before.wait if before.signature == signature else self._settle_seconds
             self.gone(path)
-            if not is_open and (is_renamed or now >= since + self._settle_seconds):
+            if not is_open and (is_renamed or now >= since + wait):
                 self._finished[path] = signature
             else:
-                check_at = now + _WRITER_POLL if is_open else since + self._settle_seconds
-                self._unfinished[path] = _Unfinished(signature, since, check_at)
+                check_at = now + _WRITER_POLL if is_open else since + wait
+                self._unfinished[path] = _Unfinished(signature, since, wait, check_at)
 
     def gone(self, path: str) -> None:
         """Note that a path has no file to send."""
@@ -115,7 +121,8 @@ class OutboxFiles:
                 return files
             files[path] = signature
             size += signature.size
-        is_due = len(files) == MAX_ITEMS or now >= self._batch_at(open_batches)
+        is_reused = any(path in self._packed for path in files)  # The program may soon replace it again.
+        is_due = len(files) == MAX_ITEMS or is_reused or now >= self._batch_at(open_batches)
         return files if is_due else {}
 
     def _batch_at(self, open_batches: int) -> float:
@@ -140,6 +147,10 @@ class OutboxFiles:
     def restore(self, items: Iterable[Item]) -> None:
         """Note the items of a batch from before the start. Call this for the oldest batch first."""
         self._packed |= {item.path: item for item in items}
+
+    def latest(self, paths: Iterable[str]) -> dict[str, Item]:
+        """Return the last item of each of these paths, unless it is done with."""
+        return {path: self._packed[path] for path in paths if path in self._packed}
 
     def is_latest(self, item: Item) -> bool:
         """Return whether no later item has this path, so that the file may still be this one."""

@@ -16,7 +16,7 @@ import trio
 
 from ringgossip._base.clock import monotonic
 from ringgossip.config import DeliverRule
-from ringgossip.content.batches import Item, Receipt, all_items, batch_id, page_name
+from ringgossip.content.batches import HEARTBEAT_NAME, Item, Receipt, all_items, batch_id, page_name
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
 from ringgossip.events import ArtifactDelivered
@@ -35,6 +35,7 @@ _SIGN_INTERVAL: Final = 0.5
 _MAX_DUTY: Final = 0.1  # of the time, for each of those two
 _STALE_SECONDS: Final = 10.0  # until a page is signed again only to drop the receipts of ended batches
 _CATCH_UP_SECONDS: Final = 10.0
+_DETECTION_SECONDS: Final = 30.0  # of a lost member
 _AUTHOR_SECONDS: Final = 30.0  # for an absent author to end a batch itself
 _MAX_AT_ONCE: Final = 512  # items
 _RETRY: Final = 5.0
@@ -80,6 +81,8 @@ class QueueInbox:
         self._started_at = self._query.wall(trio.current_time())
         while not self._query.knows_own_records(trio.current_time()):
             await trio.sleep(_POLL)
+        heartbeat = ArtifactKey(self.kind, self._engine.core.name, HEARTBEAT_NAME)
+        self._had_inbox = self._query.record(heartbeat) is not None
         while True:
             try:
                 with ExitStack() as stack:
@@ -129,7 +132,9 @@ class QueueInbox:
 
     def _recover(self) -> None:
         """Load the ledger, and settle the items that were being placed."""
-        self._began = self._ledger.fact("began", int(1000 * self._started_at)) / 1000
+        # A node that has lost its data folder goes on from its own receipts, and inherits no others.
+        began = 0 if self._had_inbox else int(1000 * self._started_at)
+        self._began = self._ledger.fact("began", began) / 1000
         self._items = InboxItems(self._ledger.stored)
         self._ledger.stored = []
         self._folders = {}
@@ -182,13 +187,29 @@ class QueueInbox:
             return
         here = set(filter(self._query.holds, unopened))
         obtainable = (batch for batch in unopened if batch in here or not self._query.is_lost(batch))
-        if not (due := self._items.to_open(obtainable, here, now)):
+        ready = {batch for batch in here if self._knows_predecessors(batch, now)}
+        if not (due := self._items.to_open(obtainable, ready, now)):
             return
         for batch, items in zip(due, await self._thread.call(lambda: list(map(self._items_in, due)))):
             if items is not None:
                 own = self._queues.receipts(batch).get(self._engine.core.name, Receipt())
-                earlier = self._queues.taken(batch, before=self._began)
-                self._items.open(batch, [self._entry(batch, item) for item in items], own, earlier)
+                entries = [self._entry(batch, item) for item in items]
+                self._items.open(batch, entries, own, self._taken_by_predecessors(batch, now))
+
+    def _knows_predecessors(self, batch: Record, now: float) -> bool:
+        """Return False while an inbox with an earlier receipt may have died so recently that it seems alive."""
+        if self._query.wall(now) >= self._began + _DETECTION_SECONDS:
+            return True
+        others = self._queues.receipts(batch, before=self._began)
+        return not any(self._query.is_living(inbox, now) for inbox in others)
+
+    def _taken_by_predecessors(self, batch: Record, now: float) -> int:
+        """Return the items that gone inboxes had taken before ours began. A living one has another job."""
+        taken = 0
+        for inbox, receipt in self._queues.receipts(batch, before=self._began).items():
+            if not self._query.is_living(inbox, now):
+                taken |= receipt.taken
+        return taken
 
     def _has_caught_up(self, now: float) -> bool:
         """Return whether the receipts of earlier inboxes have arrived. They may follow their batches."""

@@ -86,7 +86,9 @@ class Outbox:
         self._subscription = tree.subscribe(self._selection)
         tree.events.mask_listeners.append(self._on_event)
         self._files = OutboxFiles(share.settle_seconds)
-        self._renamed: set[str] = set()  # into place, by the events since the last scan
+        self._events: dict[
+            str, bool
+        ] = {}  # by path, since the last scan: whether it was last renamed into place
         self._batches: dict[int, _Batch] = {}  # by slot
         self._number = 0
         self._problems: dict[str, str] = {}  # by path; "" is the folder itself
@@ -97,10 +99,8 @@ class Outbox:
         self._wake = trio.Event()
 
     def _on_event(self, path: str, mask: int) -> None:
-        if mask & _WRITTEN:
-            self._renamed.discard(path)
-        elif mask & inotify.MOVED_TO:
-            self._renamed.add(path)
+        if mask & (_WRITTEN | inotify.MOVED_TO):
+            self._events[path] = bool(mask & inotify.MOVED_TO)
         self._wake.set()
 
     async def run(self) -> None:
@@ -181,21 +181,21 @@ class Outbox:
 
     async def _scan(self) -> None:
         reported = self._tree.events.take()
-        renamed, self._renamed = self._renamed, set()
+        events, self._events = self._events, {}
         self._is_scanning = True
         try:
             due = self._files.to_check(trio.current_time())
-            found = await self._thread.call(partial(self._examine, reported, due, renamed))
+            found = await self._thread.call(partial(self._examine, reported, due, events))
             self._files.found(found, trio.current_time())
         finally:
             self._is_scanning = False
 
-    def _examine(self, reported: Reported, due: Iterable[str], renamed: set[str]) -> dict[str, Found]:
+    def _examine(self, reported: Reported, due: Iterable[str], events: dict[str, bool]) -> dict[str, Found]:
         """Return the files whose state is new. Blocks; the event loop does not use `_files` meanwhile."""
         self._tree.update(reported)
         found = {}
         # A scan may see a renamed file before or after its event.
-        for path in self._subscription.take() | dict.fromkeys([*due, *renamed]):
+        for path in self._subscription.take() | dict.fromkeys([*due, *events]):
             file = self.share.folder / path
             try:
                 status = file.lstat()
@@ -206,10 +206,10 @@ class Outbox:
             elif not stat.S_ISREG(status.st_mode):
                 self._files.refuse(path, Signature.of(status), "an outbox sends only regular files")
             elif not self._files.is_known(path, signature := Signature.of(status)):
-                # Without an event, a ctime after the mtime shows a rename.
-                is_renamed = path in renamed or signature.ctime > signature.mtime
-                is_renamed = is_renamed or any(above[:-1] in renamed for above in folders_above(path))
-                found[path] = Found(signature, is_renamed, is_open_database(file) or bool(has_writer(file)))
+                is_renamed = any(map(events.get, (path, *(above[:-1] for above in folders_above(path)))))
+                seems_renamed = path not in events and signature.ctime > signature.mtime
+                is_open = is_open_database(file) or bool(has_writer(file))
+                found[path] = Found(signature, is_renamed, seems_renamed, is_open)
         return found
 
     def _is_selected(self, path: str) -> bool:
@@ -227,8 +227,9 @@ class Outbox:
             raise StoreError(f"{store.data} has no room for more items: {bytes_text(needed)} wait there")
         temporary = store.temporary_path()
         try:
+            earlier = self._files.latest(files)
             packed = await self._thread.call(
-                partial(pack, temporary, self._number + 1, share.folder, files, self._why_secret)
+                partial(pack, temporary, self._number + 1, share.folder, files, earlier, self._why_secret)
             )
             for path in packed.changed:
                 self._files.gone(path)

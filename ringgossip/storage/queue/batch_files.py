@@ -13,6 +13,7 @@ from ringgossip.content.batches import LENGTH_BYTES, MAX_TRAILER_BYTES, Item, pa
 from ringgossip.content.kinds.formats import judge
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
+from ringgossip.folders.sharing.finished_files import SAMPLE_BYTES, is_log
 from ringgossip.storage.published.opening import open_source
 
 _STEP_BYTES: Final = 1 << 20
@@ -31,15 +32,19 @@ def pack(
     number: int,
     outbox: Path,
     files: Mapping[str, Signature],
+    earlier: Mapping[str, Item],
     why_secret: Callable[[Path, int], str],
 ) -> Packed:
-    """Write a batch of those files of an outbox that still have these signatures, and may be sent."""
+    """Write a batch of those files of an outbox that still have these signatures, and may be sent.
+
+    `earlier` has the last item of each path that is not done.
+    """
     packed = Packed([], [], {})
     with target.open("xb") as batch:
         for path, signature in files.items():
             start = batch.tell()
             try:
-                item = _append(batch, outbox, path, signature, why_secret)
+                item = _append(batch, outbox, path, signature, earlier.get(path), why_secret)
             except ArtifactRefused as error:
                 item = None
                 packed.refused[path] = str(error).removeprefix(f"{outbox / path} ")
@@ -54,7 +59,12 @@ def pack(
 
 
 def _append(
-    batch: BinaryIO, outbox: Path, path: str, signature: Signature, why_secret: Callable[[Path, int], str]
+    batch: BinaryIO,
+    outbox: Path,
+    path: str,
+    signature: Signature,
+    earlier: Item | None,
+    why_secret: Callable[[Path, int], str],
 ) -> Item | None:
     source = outbox / path
     if not os.path.lexists(source):
@@ -67,12 +77,26 @@ def _append(
             raise ArtifactRefused(secret)
         if flaw := judge(file, found.size, source.name).flaw:
             raise ArtifactRefused(f"it {flaw}")
-        file.seek(0)
-        digest = copy_hashed(file, found.size, batch.write)
+        start = earlier.file_size if earlier is not None and _has_more_lines(file, found, earlier) else 0
+        file.seek(start)
+        digest = copy_hashed(file, found.size - start, batch.write)
         after = os.fstat(fd)
     if not Signature.of(after).same_file(found):
         return None
-    return Item(path, found.size, found.mtime, found.inode, bool(after.st_mode & stat.S_IXUSR), digest)
+    is_executable = bool(after.st_mode & stat.S_IXUSR)
+    return Item(path, found.size - start, found.mtime, found.inode, is_executable, digest, start)
+
+
+def _has_more_lines(file: BinaryIO, found: Signature, earlier: Item) -> bool:
+    """Return whether a program has appended to the text of an item. Sending it whole would repeat lines."""
+    if found.inode != earlier.inode or found.size <= earlier.file_size:
+        return False
+    file.seek(max(0, earlier.file_size - SAMPLE_BYTES))
+    tail = file.read(earlier.file_size - file.tell())
+    if not tail.endswith(b"\n") or not is_log("", tail, b""):
+        return False
+    file.seek(earlier.start)
+    return copy_hashed(file, earlier.size) == earlier.digest
 
 
 def copy_hashed(source: BinaryIO, size: int, write: Callable[[bytes], object] = len) -> bytes:
@@ -94,10 +118,12 @@ def read_items(file: Path, batch: Record) -> list[Item]:
         return unpack_items(opened.read(length), batch)
 
 
-def has_content(path: Path, item: Item) -> bool:
-    """Return whether a regular file has an item's size, time and bytes."""
+def has_content(path: Path, item: Item, start: int = 0) -> bool:
+    """Return whether a regular file has an item's time, and from `start` on exactly its bytes."""
     found = path.lstat()
-    if not stat.S_ISREG(found.st_mode) or (found.st_size, found.st_mtime_ns) != (item.size, item.modified_ns):
+    state = found.st_size - start, found.st_mtime_ns
+    if not stat.S_ISREG(found.st_mode) or state != (item.size, item.modified_ns):
         return False
     with path.open("rb") as file:
+        file.seek(start)
         return copy_hashed(file, item.size) == item.digest

@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.signature import Signature
@@ -17,6 +17,8 @@ from ringgossip.storage.files.disk import rename_if_free, set_mtime, sync_folder
 from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.queue.batch_files import copy_hashed
 from ringgossip.storage.queue.inbox_ledger import InboxLedger
+
+_XATTR: Final = "user.ringgossip.inbox"
 
 
 class InboxFolder:
@@ -42,17 +44,26 @@ class InboxFolder:
         found = nearest.stat()
         if self._device is not None:
             return found.st_dev == self._device
-        inode = Signature.of(found).inode
-        return nearest == self.folder and self._ledger.fact(self._fact, inode) == inode
+        return nearest == self.folder and self._ledger.fact(self._fact, self._identity()) == self._identity()
+
+    def _identity(self) -> int:
+        """A folder that is made again may get the same inode, but lacks our extended attribute."""
+        inode = Signature.of(self.folder.stat()).inode
+        with suppress(OSError, AttributeError):  # macOS has no `getxattr`.
+            os.getxattr(self.folder, _XATTR)
+            return ~inode
+        return inode
 
     def adopt(self) -> None:
         """Take the folder as it is now for ours. Call this once its missing files are accounted for."""
         self._staging.prepare()
-        found = self.folder.stat()
-        inode = Signature.of(found).inode
-        if self._ledger.fact(self._fact, inode) != inode:
-            self._ledger.set_fact(self._fact, inode)
-        self._device = found.st_dev
+        with suppress(OSError, AttributeError):
+            os.setxattr(self.folder, _XATTR, b"", os.XATTR_CREATE)
+        identity = self._identity()
+        if self._ledger.fact(self._fact, identity) != identity:
+            sync_folder(self.folder)
+            self._ledger.set_fact(self._fact, identity)
+        self._device = self.folder.stat().st_dev
 
     def missing(self, paths: Iterable[str]) -> list[str]:
         """Return those of these paths that are empty."""

@@ -6,6 +6,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+from ringgossip._base.signature import Signature
 from ringgossip.content.batches import Item
 from ringgossip.storage.files.disk import rename_if_free, sync_folder
 from ringgossip.storage.files.openers import has_opener, has_writer
@@ -14,7 +15,10 @@ from ringgossip.storage.queue.batch_files import has_content
 
 
 def delete_item(outbox: Path, item: Item) -> bool:
-    """Delete an item's file if it is unchanged; return False while a program has it open. Raises `OSError`.
+    """Delete an item's file if it is unchanged. Raises `OSError`.
+
+    Return False if the item is still needed: a program has the file open, or has appended to it, and the
+    next item has to know what was sent.
 
     A program may replace the file between our check and the deletion. So the file first gets a hidden name,
     and is checked there. After a kill, the next call finds it under that name.
@@ -24,13 +28,13 @@ def delete_item(outbox: Path, item: Item) -> bool:
     with suppress(FileNotFoundError, NotADirectoryError):
         if not os.path.lexists(hidden):
             found = path.lstat()
-            if (found.st_size, found.st_mtime_ns) != (item.size, item.modified_ns):
-                return True
+            if (found.st_size, found.st_mtime_ns) != (item.file_size, item.modified_ns):
+                return Signature.of(found).inode != item.inode or found.st_size <= item.file_size
             if has_opener(path) or is_open_database(path):
                 return False
             path.rename(hidden)
         is_open = bool(has_writer(hidden))
-        if is_open or not has_content(hidden, item):
+        if is_open or not has_content(hidden, item, item.start):
             _put_back(hidden, path)
             return not is_open
         hidden.unlink()

@@ -165,12 +165,12 @@ def test_replaced_trainer_gets_exactly_what_was_not_taken(tmp_path, loses):
         await trio.sleep(2)
         await t.stop()
         if loses == "the inbox":
-            folder(t).rename(t.work / "lost")
+            shutil.rmtree(folder(t))  # ext4 uses its inode again.
             folder(t).mkdir()
         elif loses == "the data folder":
             shutil.rmtree(t.data)
         await start(successor := new if loses == "the machine" else t)
-        await trio.sleep(2 * SOON)
+        await trio.sleep(3 * SOON)
         assert paths(successor) == ["w/b", "w/d"] and not problems(successor).get("not_delivered")
 
     story(tmp_path)
@@ -297,3 +297,70 @@ async def test_wait_for_all_waits_for_what_the_outboxes_hold(start, w, t):
     put(w, "a", "again")
     with pytest.raises(TimedOut, match="earlier ones with their names"):
         await t.peer.wait_for_all("rollouts", timeout=10)
+
+
+@pair
+async def test_appended_lines_are_sent_once(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    lines = []
+    for number in range(6):
+        with (folder(w) / "r.jsonl").open("a") as file:
+            print(number, file=file)
+        if number % 3 == 2:  # The earlier items are done before this state has settled.
+            for _ in range(2):
+                lines += take(t)
+                await trio.sleep(1)
+        await trio.sleep(7)
+    for _ in range(3):
+        lines += take(t)
+        await trio.sleep(3)
+    assert "".join(lines) == "0\n1\n2\n3\n4\n5\n" and paths(w) == []
+
+
+@pair
+async def test_temporary_file_with_a_new_mode_is_not_sent(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    (temporary := folder(w) / "r.inprogress").write_text("r")
+    os.utime(temporary, (1, 1))
+    await trio.sleep(2)
+    temporary.rename(folder(w) / "r")
+    await trio.sleep(SOON)
+    assert paths(t) == ["w/r"]
+
+
+@pair
+async def test_name_that_is_used_again_does_not_wait_for_company(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    with patch("ringgossip.folders.queue.outbox._MIN_PAUSE", 5):
+        for number in range(4):
+            put(w, "r", str(number))
+            await trio.sleep(1)
+    for number in range(4):
+        assert take(t) == [str(number)]
+        await trio.sleep(3)
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_replaced_trainer_gets_what_only_the_evaluator_has_taken(tmp_path, is_renamed):
+    @on(w=WORKER, t=TRAINER, e=TRAINER, new=TRAINER)
+    async def story(start, w, t, e, new):
+        await new.stop()
+        shutil.rmtree(new.data)
+        put(w, "a")
+        put(w, "b")
+        await trio.sleep(SOON)
+        take(e)
+        take(t, "w/a")
+        await trio.sleep(2)
+        await t.stop()
+        shutil.rmtree(t.data)
+        shutil.rmtree(folder(t))
+        await trio.sleep(60)
+        await start(successor := new if is_renamed else t)
+        await trio.sleep(2 * SOON)
+        assert paths(successor) == ["w/b"]
+
+    story(tmp_path)
