@@ -9,6 +9,7 @@ import trio
 from ringgossip._base.disks import threshold
 from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.folders.delivery.links import may_link
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 
@@ -44,6 +45,9 @@ class HistoryPacker:
         self._packing.begin()
         undo_copies = query.undo_copies()
         packable = query.packable_versions(undo_copies, threshold(SMALL_BYTES), now)
+        # A program can write to a replica through a delivered symlink, so that is no safe base.
+        linked = {rule.kind for rule in engine.config.deliver if may_link(rule)}
+        packable = [record for record in packable if record.kind not in linked]
         self._visited = len(undo_copies) + len(packable)
         is_reported = self._reported == self._history.changes
         if is_reported and not self._history and not self._packing.has_work(packable):

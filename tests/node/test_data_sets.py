@@ -259,3 +259,18 @@ async def test_files_that_arrive_out_of_order_are_not_planned_again_and_again(st
         await start(b)
         await are_equal(a, b)
     assert decide.call_count < 5 * 300
+
+
+@mirrored
+async def test_file_becomes_a_folder_and_a_folder_a_file(start, a, b):
+    top = a.work / "dataset"
+    for name in ("file", "folder/x", "old", "stays"):
+        write(a, name)
+    await are_equal(a, b)
+    for name in ("file", "old"):
+        (top / name).unlink()
+    shutil.rmtree(top / "folder")
+    write(a, "file/y")
+    write(a, "folder")
+    await are_equal(a, b)
+    assert problems(a).keys() <= {"cluster_too_small"}

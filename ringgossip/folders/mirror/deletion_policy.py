@@ -17,7 +17,7 @@ from functools import cache, partial
 
 from ringgossip._base.folder_markers import marked_folder
 from ringgossip.config import ShareFolder
-from ringgossip.content.order import pattern_of
+from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.content.parts import is_text
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import GROWING, Record
@@ -86,6 +86,9 @@ class DeletionPolicy:
 
     def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Replacement]:
         """Group the deleted records, and yield a verdict for each group."""
+        if in_the_way := self._in_the_way(settling, deleted):
+            yield Replacement(list(in_the_way), ReplacementState.REPLACED, [])
+            deleted = [record for record in deleted if record not in in_the_way]
         related = self._related(deleted)
         present = filter(None, (self._record_on_disk(settling, name) for name in related))
         is_named = is_named_kind(self._share.kind)
@@ -142,6 +145,20 @@ class DeletionPolicy:
             if not may_be_saving and (earlier := successors.earlier_in_series(gone)):
                 verdict = self._replaced_by(verdict, earlier)._replace(is_earlier=True)
             yield verdict
+
+    def _in_the_way(self, settling: Settling, deleted: list[Record]) -> dict[Record, None]:
+        """Return the deleted data whose path a new file needs, as when a folder has become a file.
+
+        That file cannot be published before they have ended.
+        """
+        refused = settling.refused if is_named_kind(self._share.kind) else ()
+        blocked = {f"{name}/" for name in refused if settling.seen[name].had_name_conflict}
+        needed = {above for name in blocked for above in folders_above(name)}
+        return dict.fromkeys(
+            record
+            for record in (deleted if blocked else ())
+            if f"{record.name}/" in needed or not blocked.isdisjoint(folders_above(record.name))
+        )
 
     def _replacing_data(
         self, gone: list[File], latest: dict[str, File], written_since: Callable[[float], list[Record] | None]

@@ -13,6 +13,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.records import ShareRecords
+from ringgossip.kind_names import is_named_kind
 from ringgossip.problems import Problem, problem
 
 _MAX_NAMES: Final = 20
@@ -23,7 +24,7 @@ def guesses(share: ShareFolder, saves: Saves) -> Iterator[Problem]:
     save = saves.last_published
     what = f"the last save in {share.folder}"
     # `lacking` counts the missing files by pattern, such as `rank#.pt`, and `shape` those that it has.
-    if save.lacking and save.sent:
+    if save.lacking and save.sent and not is_named_kind(share.kind):  # A data set changes in any part.
         name = next(iter(save.sent))
         how = "with fewer than" if any(pattern in save.shape for pattern in save.lacking) else "without"
         yield problem(

@@ -1,7 +1,10 @@
 """Decide which files of an outbox are finished, and which of them make the next batch.
 
 A file is finished when no program has it open for writing, and it was renamed into place or has settled.
-Text and databases are no exception. Each state of a path is an item of its own, or only its new lines are.
+Text and databases are no exception. It then waits for closed files that were written earlier and have yet to
+settle, so that a manifest follows its data.
+
+Each state of a path is an item of its own, or only its new lines are.
 
 Each batch costs a download, a receipt, and a record on every member, so finished files wait briefly for
 company. That pause grows with the busy workers, so that all together sign about 25 batches a second. It also
@@ -9,8 +12,8 @@ grows with the batches that are not yet done: an absent trainer must not use up 
 """
 
 import math
-from collections.abc import Iterable
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
@@ -38,6 +41,7 @@ class _Unfinished(NamedTuple):
     since: float
     wait: float
     check_at: float
+    is_open: bool
 
 
 class OutboxFiles:
@@ -66,9 +70,8 @@ class OutboxFiles:
 
     def found(self, files: dict[str, Found], now: float) -> None:
         """Note new states of files. Those that are finished join the queue in the order of their changes."""
-        for path in sorted(
-            files, key=lambda path: (files[path].signature.ctime, files[path].signature.mtime)
-        ):
+        has_late_ones = not self._unfinished.keys().isdisjoint(files)
+        for path in sorted(files, key=lambda path: _turn_of(files[path].signature)):
             signature, is_renamed, seems_renamed, is_open = files[path]
             before = self._unfinished.get(path)
             since = before.since if before is not None and before.signature == signature else now
@@ -80,7 +83,9 @@ class OutboxFiles:
                 self._finished[path] = signature
             else:
                 check_at = now + _WRITER_POLL if is_open else since + wait
-                self._unfinished[path] = _Unfinished(signature, since, wait, check_at)
+                self._unfinished[path] = _Unfinished(signature, since, wait, check_at, is_open)
+        if has_late_ones:
+            self._finished = dict(sorted(self._finished.items(), key=lambda file: _turn_of(file[1])))
 
     def gone(self, path: str) -> None:
         """Note that a path has no file to send."""
@@ -116,7 +121,7 @@ class OutboxFiles:
         """Return the files to pack now. They stay in the queue until `packed`, `gone` or `refuse`."""
         files: dict[str, Signature] = {}
         size = 0
-        for path, signature in islice(self._finished.items(), MAX_ITEMS):
+        for path, signature in islice(self._sendable(), MAX_ITEMS):
             if files and size + signature.size > _FULL_BYTES:
                 return files
             files[path] = signature
@@ -124,6 +129,11 @@ class OutboxFiles:
         is_reused = any(path in self._packed for path in files)  # The program may soon replace it again.
         is_due = len(files) == MAX_ITEMS or is_reused or now >= self._batch_at(open_batches)
         return files if is_due else {}
+
+    def _sendable(self) -> Iterator[tuple[str, Signature]]:
+        settling = (_turn_of(file.signature) for file in self._unfinished.values() if not file.is_open)
+        first = min(settling, default=None)
+        return takewhile(lambda file: first is None or _turn_of(file[1]) < first, self._finished.items())
 
     def _batch_at(self, open_batches: int) -> float:
         pause = max(_MIN_PAUSE, _PAUSE_PER_AUTHOR * self.authors)
@@ -133,7 +143,7 @@ class OutboxFiles:
         """Return when a batch or a check is due."""
         checks = (file.check_at for file in self._unfinished.values())
         return min(
-            self._batch_at(open_batches) if self._finished else math.inf, min(checks, default=math.inf)
+            self._batch_at(open_batches) if any(self._sendable()) else math.inf, min(checks, default=math.inf)
         )
 
     def packed(self, items: Iterable[Item], now: float) -> None:
@@ -161,3 +171,7 @@ class OutboxFiles:
         if self.is_latest(item):
             del self._packed[item.path]
             self._inodes.pop(item.path, None)
+
+
+def _turn_of(signature: Signature) -> tuple[int, int]:
+    return signature.ctime, signature.mtime

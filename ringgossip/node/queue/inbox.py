@@ -197,7 +197,7 @@ class QueueInbox:
                 self._items.open(batch, entries, own, self._taken_by_predecessors(batch, now))
 
     def _knows_predecessors(self, batch: Record, now: float) -> bool:
-        """Return False while an inbox with an earlier receipt may have died so recently that it seems alive."""
+        """Return False while an inbox with an earlier receipt may be dead, but still seem alive."""
         if self._query.wall(now) >= self._began + _DETECTION_SECONDS:
             return True
         others = self._queues.receipts(batch, before=self._began)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from stat import S_ISDIR
 from typing import Final
 
 import trio
@@ -174,10 +175,13 @@ class SharedNames:
     ) -> None:
         """Check which of the names that a scan lacks are deleted, and carry out what the mirror decides."""
         engine = self._engine
+        share = settling.share
         missing: list[str] = []
         free = math.inf
         if absent or self.mirror.may_hold_space or settling.share.mirrors_models:
-            missing, free = await workers.call(partial(_missing_and_free, settling.share.folder, absent))
+            missing, free = await workers.call(
+                partial(_missing_and_free, share.folder, absent, is_tree=share.sends_tree)
+            )
         now = trio.current_time()
         decisions = self.mirror.scanned(
             settling, missing, now, free, None if saves is None else saves.current, found
@@ -247,9 +251,15 @@ def _selected(share: ShareFolder, names: Iterable[str]) -> list[str]:
     return selected
 
 
-def _missing_and_free(folder: Path, names: list[str]) -> tuple[list[str], float]:
+def _missing_and_free(folder: Path, names: list[str], *, is_tree: bool = False) -> tuple[list[str], float]:
     """Return which of the names do not exist, and the free bytes of the folder's disk. Blocks."""
-    missing = [name for name in names if is_missing(f"{folder}/{name}")]
+
+    def has_become_a_folder(name: str) -> bool:
+        with suppress(OSError):
+            return is_tree and not name.endswith("/") and S_ISDIR((folder / name).lstat().st_mode)
+        return False
+
+    missing = [name for name in names if is_missing(f"{folder}/{name}") or has_become_a_folder(name)]
     if missing and is_missing(str(folder)):
         return [], math.inf  # The folder itself has gone since the scan, which says nothing about its files.
     try:

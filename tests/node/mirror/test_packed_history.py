@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -96,3 +97,23 @@ async def test_worker_that_missed_saves_gets_a_delta(start: Start, a, b) -> None
     await trio.sleep(30)
     assert (b.work / "models/net.bin").read_bytes() == trained(4, SIZE)
     assert 0 < b.peer.status()["counters"]["chunk_bytes_received"] < SIZE / 10
+
+
+@on(a=MIRROR, b=WORKER | {"disk": {"history_bytes": 3 * SIZE // 2}})
+async def test_versions_that_are_whole_for_a_while_push_out_no_others(start: Start, a, b) -> None:
+    with patch("ringgossip.node.packing._INTERVAL", 45):
+        await trio.sleep(3)
+        for step in range(1, 6):
+            await train(a, step)
+    await trio.sleep(60)
+    for version in (3, 2, 1):
+        found = await b.peer.wait_for("models", "net.bin", version=version)
+        assert Path(found.path).read_bytes() == trained(version, SIZE)
+        await trio.sleep(100)
+
+
+@on(a=MIRROR, b={"deliver": [MODELS | {"link": True}]})
+async def test_replica_behind_a_delivered_symlink_is_no_base(start: Start, a, b) -> None:
+    for step in range(1, 4):
+        await train(a, step)
+    assert len(whole_files(b)) == 3

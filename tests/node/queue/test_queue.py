@@ -11,6 +11,7 @@ import trio
 
 from ringgossip.errors import TimedOut
 from ringgossip.storage.queue.inbox_folder import InboxFolder
+from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.bucket_restores import add_bucket
 from tests.helpers.virtual.queues import INBOX, TRAINER, WORKER, folder, paths, put, stored_bytes, take
 from tests.helpers.virtual.scenarios import on, problems
@@ -360,7 +361,19 @@ def test_replaced_trainer_gets_what_only_the_evaluator_has_taken(tmp_path, is_re
         shutil.rmtree(folder(t))
         await trio.sleep(60)
         await start(successor := new if is_renamed else t)
-        await trio.sleep(2 * SOON)
+        await trio.sleep(3 * SOON)
         assert paths(successor) == ["w/b"]
 
     story(tmp_path)
+
+
+@pair
+async def test_renamed_manifest_follows_the_data_that_was_written_before_it(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    (folder(w) / "data").write_text("data")
+    await virtual_time.next_tick()
+    put(w, "manifest")
+    while not paths(t):
+        await trio.sleep(0.1)
+    assert "w/data" in paths(t)

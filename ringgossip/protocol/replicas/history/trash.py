@@ -26,6 +26,8 @@ from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.disk_use import DiskUse
+from ringgossip._base.disks import threshold
+from ringgossip._base.passes import SMALL_BYTES
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import is_overwritten
 from ringgossip.content.record import ArtifactKey, Record
@@ -47,6 +49,8 @@ _MAX_BYTES: Final = 20 * 10**9  # the cap on the default budget
 _DISK_SHARE: Final = 0.1  # the default budget, as a share of the disk
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles all files of a save
 _INTERVAL: Final = 30.0  # seconds between routine checks
+_PACKING_SECONDS: Final = 60.0  # for the store to make a delta of a version, plus its bytes at this rate
+_PACKING_RATE: Final = 25e6
 _BATCH: Final = 1000  # files deleted per check
 _BATCH_PAUSE: Final = _DELAY / 10  # seconds until the next check, if more files have to go
 _DELETE_ROW: Final = 0  # stored in place of a time, it deletes the version's row of flags
@@ -79,6 +83,8 @@ class Trash:
         # These two are about overwritten or deleted versions that a claim still keeps out of the trash.
         self._unlisted_times: dict[Record, int] = {}  # see `ended_at`
         self._barred: dict[Record, None] = {}  # Their save exceeds the budget, or was deleted meanwhile.
+        # Whole files that may soon be deltas. Until this time, they push no other version out of the budget.
+        self._packing_until: dict[Record, float] = {}
         self.size = 0  # on disk
         self._size_at_reading = 0  # `size` when `_disk` was measured
         self._due = NEVER
@@ -223,6 +229,18 @@ class Trash:
         self._by_key.setdefault(record.key, {})[record.root] = record
         self.size += save.on_disk
         self._due = min(self._due, now + _DELAY)
+        if (
+            record not in self._packed
+            and record.size >= threshold(SMALL_BYTES)
+            and not KINDS[record.kind].live
+        ):
+            self._await_packing(record, now)
+
+    def _await_packing(self, record: Record, now: float) -> None:
+        self._packing_until[record] = now + _PACKING_SECONDS + record.size / _PACKING_RATE
+
+    def _bytes_in_budget(self, save: EndedSave) -> int:
+        return sum(on_disk for record, on_disk in save.files.items() if record not in self._packing_until)
 
     def forget(self, record: Record) -> Out:
         """Take a version out of the trash, but delete nothing: its file is gone, or in use again."""
@@ -321,6 +339,8 @@ class Trash:
                 self.size -= save.on_disk
                 save.resize(record, packed.get(record, record.size))
                 self.size += save.on_disk
+                if record not in packed:
+                    self._await_packing(record, now)
         self._packed = packed
         self.on_limits_changed(now)
 
@@ -352,7 +372,14 @@ class Trash:
         """Delete the saves that are too old, or beyond a limit."""
         out = self._group_and_delete_oversized()
         wall = self._context.clock.wall(now)
-        limits = self._limits().in_order(now, budget=self.budget(), max_files=MAX_FILES)
+        for record, until in list(self._packing_until.items()):
+            if record in self._save_of and self.is_recalled(record):
+                self._await_packing(record, now)
+            elif now >= until or record in self._packed or record not in self._save_of:
+                del self._packing_until[record]
+        limits = self._limits().in_order(
+            now, budget=self.budget(), in_budget=self._bytes_in_budget, max_files=MAX_FILES
+        )
         to_delete = saves_to_delete(limits, self._saves, wall, goes_first=self._is_by_restricted_author)
         will_be_empty = len(to_delete) == len(self._saves)
         self._due = NEVER if will_be_empty else now + _INTERVAL

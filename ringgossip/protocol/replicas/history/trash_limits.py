@@ -4,7 +4,7 @@ Under `keep:` and `quota:`, the trash gets only what the other replicas leave. A
 `trash_order.py` chooses those that go, and `trash.py` deletes them.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from math import inf
 from typing import Final
@@ -44,13 +44,15 @@ class TrashLimits:
         self._disk = disk
         self._size_at_reading = size_at_reading
 
-    def in_order(self, now: float, *, budget: int, max_files: int) -> Iterator[Limit]:
+    def in_order(
+        self, now: float, *, budget: int, in_budget: Callable[[EndedSave], int], max_files: int
+    ) -> Iterator[Limit]:
         """Yield the limits on the trash, in the order in which they are applied."""
         wall = time_for_ageing(self._context.clock, now)
         yield AgeLimit("its time in the history has passed", partial(_has_timed_out, wall))
         yield from self._limits_of_keep(wall)
         yield from self._limits_of_quotas()
-        yield SizeLimit("the history's budget is used up", budget, lambda save: save.on_disk)
+        yield SizeLimit("the history's budget is used up", budget, in_budget)
         yield SizeLimit("the history has too many files", max_files, lambda save: len(save.files))
         yield SizeLimit("the disk is short of space", self.room_on_disk(), lambda save: save.on_disk)
 

@@ -25,6 +25,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import WholeSaves, partners_of
 from ringgossip.content.series import possible_series
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.kind_names import is_named_kind
 from ringgossip.protocol.context import Context
 
 
@@ -85,6 +86,8 @@ class LastCheckpoints:
         ended_outside_series = newest.attrs.expired and newest.series != record.series
         if not ended_outside_series:
             return False
+        if is_named_kind(record.kind):
+            return True  # Data is no checkpoint, and a new file may need its path.
         return any(_is_later_save(record, held) for held in self._inventory.versions())
 
     def _leaves_complete_step(self, record: Record, successor: Record) -> bool:
