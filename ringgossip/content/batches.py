@@ -90,6 +90,10 @@ def is_page(record: Record) -> bool:
     return record.withdrawn and record.name.startswith(f"{_RECEIPTS}/")
 
 
+def has_receipts(record: Record) -> bool:
+    return is_page(record) and record.name != HEARTBEAT_NAME and bool(record.attrs.receipts)
+
+
 # --- a batch's record -----------------------------------------------------------------------------
 
 

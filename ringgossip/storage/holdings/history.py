@@ -37,7 +37,7 @@ from ringgossip.storage.files.disk import (
     sync_folder,
 )
 from ringgossip.storage.files.history_entries import READ_FLAGS, Entry, EntryDamaged, read_entry
-from ringgossip.storage.files.stored_files import OpenFiles, StoredFile
+from ringgossip.storage.files.stored_files import OpenFiles, StoredFile, StoredFileKind
 from ringgossip.storage.holdings.table import StoredFiles, lineage_of
 
 MAX_CHAIN: Final = 32  # links
@@ -128,11 +128,13 @@ class History:
         """Return the file from which a content is read. A user's may have been overwritten, so it is last."""
         with self.lock:
             wholes = [stored for stored in self._table.stored_files(root) if _is_whole(stored)]
-            found: list[StoredFile | Path | Entry] = [stored for stored in wholes if stored.kind.is_received]
+            entries = self._by_root.get(root, ())
+            found: list[StoredFile | Path | Entry] = [stored for stored in wholes if _is_replica(stored)]
             if root in self._wholes:
                 found.append(self._wholes[root][0])
-            found += sorted(self._by_root.get(root, ()), key=self._sent.__contains__)
-            found += wholes
+            found += (entry for entry in entries if entry not in self._sent)
+            found += (stored for stored in wholes if stored.kind.is_received)
+            found += [*entries, *wholes]
         if not found:
             raise ChunkMissing("the version on which it depends is not here")
         return found[0]
@@ -192,9 +194,12 @@ class History:
         return root in self._by_root or bool(self._table.stored_files(root))
 
     def _is_held(self, root: bytes) -> bool:
-        """Return whether a version that we have received has this content."""
+        """Return whether a replica or the entry of a version has this content.
+
+        A file that was restored for `wait --version` does not count: the user may move it away.
+        """
         stored_files = self._table.stored_files(root)
-        return any(stored.kind.is_received or stored.entry is not None for stored in stored_files)
+        return any(_is_replica(stored) or stored.entry is not None for stored in stored_files)
 
     def _is_needed(self, root: bytes) -> bool:
         """Return whether the chain of a version would break without a dropped file of this content."""
@@ -216,6 +221,8 @@ class History:
             return [stored for entry, stored in self._versions.items() if self._dropped_bytes(entry.base)]
 
     def _dropped_bytes(self, root: bytes) -> int:
+        if root not in self._wholes and any(one.kind.is_received for one in self._table.stored_files(root)):
+            return 0  # That version is restored, and will be an entry again.
         entries = (entry for entry in self._by_root.get(root, ()) if entry in self._dropped)
         return sum(entry.length for entry in entries) + self._wholes.get(root, (None, 0))[1]
 
@@ -397,6 +404,10 @@ class History:
                 else:
                     remove(path)
         self._delete_unneeded()
+
+
+def _is_replica(stored: StoredFile) -> bool:
+    return stored.kind is StoredFileKind.REPLICA
 
 
 def _is_whole(stored: StoredFile) -> bool:

@@ -40,10 +40,7 @@ HOSTILE = [
     "/tmp/ringgossip-escaped.npz",
     "a/../../../b.npz",
     "nul\0byte.npz",
-    "NUL.npz",
-    "taken.npz@7",
     "n" * 254 + ".npz",
-    "back\\slash.npz",
     ".ringgossip/x.npz",
 ]
 

@@ -53,12 +53,12 @@ def test_another_file_under_a_name_needs_replace(nodes: list[Node], tmp_path: Pa
         nodes[0].client.publish("models", tmp_path / "m.pth")
 
 
-def test_names_that_differ_only_in_case_are_refused(nodes: list[Node], tmp_path: Path) -> None:
+def test_names_that_differ_only_in_case_are_two_artifacts(nodes: list[Node], tmp_path: Path) -> None:
     write_npz(tmp_path / "Case.npz", 10)
     # Wait for all copies, because the next test counts transferred bytes.
     nodes[0].client.publish("npz", tmp_path / "Case.npz", copies=2, timeout=TIMEOUT)
-    with pytest.raises(OperationFailed, match=r"Case\.npz"):
-        nodes[0].client.publish("npz", tmp_path / "Case.npz", name="case.npz")
+    twin = nodes[0].client.publish("npz", tmp_path / "Case.npz", name="case.npz", copies=2, timeout=TIMEOUT)
+    assert twin.fulfilled and (twin.artifact.name, twin.artifact.sequence) == ("case.npz", 1)
 
 
 def test_unchanged_content_is_the_same_version_and_moves_nothing(nodes: list[Node], tmp_path: Path) -> None:

@@ -117,3 +117,13 @@ async def test_replica_behind_a_delivered_symlink_is_no_base(start: Start, a, b)
     for step in range(1, 4):
         await train(a, step)
     assert len(whole_files(b)) == 3
+
+
+@on(a=MIRROR, b=WORKER)
+async def test_restored_file_that_the_user_moves_away_takes_no_earlier_one(start: Start, a, b) -> None:
+    for step in range(1, 5):
+        await train(a, step)
+    for version in (3, 2, 1):
+        path = Path((await b.peer.wait_for("models", "net.bin", version=version)).path)
+        await trio.sleep(10)
+        assert path.rename(b.work / "good.bin").read_bytes() == trained(version, SIZE)

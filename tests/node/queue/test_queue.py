@@ -377,3 +377,23 @@ async def test_renamed_manifest_follows_the_data_that_was_written_before_it(star
     while not paths(t):
         await trio.sleep(0.1)
     assert "w/data" in paths(t)
+
+
+@on(w=WORKER, t=TRAINER, new=TRAINER)
+async def test_trainer_that_starts_from_the_bucket_gets_only_what_was_not_taken(start, w, t, new):
+    await new.stop()
+    shutil.rmtree(new.data)
+    await add_bucket(start, t)
+    new.settings["bucket"] = t.settings["bucket"]
+    await w.stop()
+    for name in "ab":
+        put(w, name)
+    await start(w)
+    await trio.sleep(2 * SOON)
+    await w.stop(cleanly=True)
+    take(t, "w/a")
+    await trio.sleep(SOON)
+    await t.stop()
+    await start(new)
+    await trio.sleep(180)
+    assert paths(new) == ["w/b"]
