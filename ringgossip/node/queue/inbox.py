@@ -89,7 +89,7 @@ class QueueInbox:
                     self._ledger = await self._thread.call(
                         partial(InboxLedger, self._engine.store.data, self.kind)
                     )
-                    stack.callback(self._thread.submit, self._ledger.close, lambda _: None, lambda _: None)
+                    stack.callback(self._ledger.close)  # Not in the thread: a stopping peer drops its jobs.
                     await self._thread.call(self._recover)
                     self.problems.clear()
                     for entries in self._items.waiting.values():

@@ -3,6 +3,7 @@
 from functools import partial
 from typing import Any, Final
 
+from ringgossip.content.record import Record
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.requests.answers import GcRequest, GcRow
 from ringgossip.storage.files.folders import remove_all
@@ -24,9 +25,10 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     }
     own = (record for record in engine.core.query.inventory_versions() if record.origin == engine.core.name)
     request = GcRequest(dry_run, force, frozenset(filter(engine.store.is_users_file, own)))
+    packed = await workers.call(engine.store.history.sizes)
     rows: list[GcRow] = await engine.request(request)
-    removed = [_to_json(row) for row in rows if not row.obstacle]
-    kept = [_to_json(row) for row in rows if row.obstacle]
+    removed = [_to_json(row, packed) for row in rows if not row.obstacle]
+    kept = [_to_json(row, packed) for row in rows if row.obstacle]
     for row in () if dry_run else rows:
         if not row.obstacle:
             await engine.pools.bookkeeper(row.record.root).call(lambda: None)  # waits for the deletion
@@ -60,7 +62,7 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     }
 
 
-def _to_json(row: GcRow) -> dict[str, Any]:
+def _to_json(row: GcRow, packed: dict[Record, int]) -> dict[str, Any]:
     record = row.record
     what = record.key.text if row.is_newest else f"{record.key.text.removesuffix('/')}@{record.sequence}"
-    return {"what": what, "bytes": record.size, "reason": row.obstacle or str(row.ended)}
+    return {"what": what, "bytes": packed.get(record, record.size), "reason": row.obstacle or str(row.ended)}

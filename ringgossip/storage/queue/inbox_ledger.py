@@ -9,6 +9,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from threading import Lock
 from typing import Final
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
@@ -36,6 +37,7 @@ class InboxLedger:
     def __init__(self, data: Path, kind: str) -> None:
         """Open or create the ledger. A damaged one is started afresh: our signed receipts still count."""
         self.file = data / QUEUES / f"{kind}.db"
+        self._lock = Lock()  # `close` may come from another thread.
         with self._translated():
             self.file.parent.mkdir(mode=0o700, exist_ok=True)
             try:
@@ -60,7 +62,8 @@ class InboxLedger:
     @contextmanager
     def _translated(self) -> Iterator[None]:
         try:
-            yield
+            with self._lock:
+                yield
         except (OSError, sqlite3.Error) as error:
             raise StoreError(f"{self.file} cannot be written: {error}") from None
 
@@ -90,7 +93,8 @@ class InboxLedger:
                 )
 
     def close(self) -> None:
-        self._database.close()
+        with self._lock:
+            self._database.close()
 
 
 def _text(batch: Opened) -> str:
