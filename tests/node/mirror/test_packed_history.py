@@ -123,7 +123,7 @@ async def test_replica_behind_a_delivered_symlink_is_no_base(start: Start, a, b)
 async def test_restored_file_that_the_user_moves_away_takes_no_earlier_one(start: Start, a, b) -> None:
     for step in range(1, 5):
         await train(a, step)
-    freed = sum(row["bytes"] for row in (await b.peer.gc(force=True, dry_run=True)).removed)
+    freed = sum(row["bytes"] for row in (await b.peer.gc(force=True, dry_run=True))["removed"])
     assert 0 < freed < SIZE
     for version in (3, 2, 1):
         path = Path((await b.peer.wait_for("models", "net.bin", version=version)).path)
