@@ -96,9 +96,10 @@ class InboxFolder:
         """Make the staged files durable, with their names."""
         paths = [self._staging.lane(lane).new for lane in lanes]
         group = GroupSync(paths[0].parent, len(paths))
-        for path in (*paths, paths[0].parent):
-            with open_fd(path, os.O_RDONLY | os.O_CLOEXEC) as fd:
-                group.sync(fd)
+        for step in (group.begin, group.sync):
+            for path in (*paths, paths[0].parent):
+                with open_fd(path, os.O_RDONLY | os.O_CLOEXEC) as fd:
+                    step(fd)
 
     def place(self, lane: int, path: str) -> bool:
         """Rename a staged file into the folder; return False if a file of the user's has that path."""
