@@ -305,7 +305,8 @@ class Finishing:
         if keep_predecessor:
             self._keep_visible(record)
         previous = None
-        if stored.kind is StoredFileKind.KEPT and is_newest(self._holdings, record):
+        was_history = stored.kind is StoredFileKind.KEPT
+        if was_history and is_newest(self._holdings, record):
             with _renaming(record):
                 previous = self._names.make_visible_again(record, stored)
         if stored.kind is StoredFileKind.REPLICA and record.attrs.modified_ns:
@@ -316,12 +317,14 @@ class Finishing:
                         expose_next_write(stored.path)
                 else:
                     set_mtimes(stored.path, stored.listing, record.attrs.modified_ns)
-        self._commit_renamed(record, stored, previous)
+        self._commit_renamed(record, stored, previous, keeps_twins=was_history or record.attrs.versions > 1)
         self._became_visible(record, stored)
         self._receiving.abandon(record.root, keep=False)
         return stored.path
 
-    def _commit_renamed(self, record: Record, stored: StoredFile, previous: StoredFile | None) -> None:
+    def _commit_renamed(
+        self, record: Record, stored: StoredFile, previous: StoredFile | None, *, keeps_twins: bool
+    ) -> None:
         copies = self._holdings.copies
         rows = [copies.row(record, stored)]
         if previous is not None:
@@ -330,7 +333,7 @@ class Finishing:
         for held in list(stored.records):
             if held.key != record.key or held.sequence >= record.sequence or held in stored.predecessors:
                 continue
-            if record.attrs.versions > 1:  # It stays as history, sharing this file, until the core drops it.
+            if keeps_twins:  # It stays as history, sharing this file, until the core drops it.
                 rows.append(copies.row(held, stored))
             else:
                 replaced.append(held)

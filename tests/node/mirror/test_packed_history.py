@@ -129,3 +129,16 @@ async def test_restored_file_that_the_user_moves_away_takes_no_earlier_one(start
         path = Path((await b.peer.wait_for("models", "net.bin", version=version)).path)
         await trio.sleep(10)
         assert path.rename(b.work / "good.bin").read_bytes() == trained(version, SIZE)
+
+
+@on(a=MIRROR, b=WORKER)
+async def test_version_can_be_fetched_after_a_rollback_to_it(start: Start, a, b) -> None:
+    for step in range(1, 4):
+        await train(a, step)
+    await a.peer.rollback("models", "net.bin", 1)
+    await trio.sleep(15)
+    await train(a, 5)
+    found = await b.peer.wait_for("models", "net.bin", version=1, timeout=30)
+    assert Path(found.path).read_bytes() == trained(1, SIZE)
+    await trio.sleep(700)
+    assert whole_files(b) == ["net.bin"]
