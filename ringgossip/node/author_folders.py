@@ -15,6 +15,7 @@ from typing import Final
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
@@ -53,7 +54,7 @@ class AuthorFolders:
         self._shares = shares
         self._listings: dict[PeerId, dict[int, _Listing]] = {}  # by reader and request
         # A restarted reader must not get the listing that its earlier run has requested.
-        self._requests = count(int(1000 * self._query.wall(trio.current_time())) << 16)
+        self._requests = count(int(1000 * wall_time()) << 16)
         self._answers: dict[tuple[PeerId, int], trio.MemorySendChannel[FolderListed]] = {}
         engine.on_folder_message = self._receive
 

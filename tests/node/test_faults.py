@@ -50,6 +50,7 @@ def failing_once(monkeypatch, owner, name):
 async def test_a_bug_in_one_link_ends_that_link_and_is_counted(tmp_path, monkeypatch, caplog) -> None:
     make_cluster(tmp_path, "alice", "bob")
     async with open_runtime_peer(config(tmp_path, "alice")) as alice:
+        monkeypatch.setattr(Link, "expect_bodies", lambda self: None)  # or a bulk connection may win the race
         failing_once(monkeypatch, Link, "_limit_unsent")
         async with open_runtime_peer(config(tmp_path, "bob", alice.address)):
             (tmp_path / "model.pth").write_bytes(os.urandom(300_000))
