@@ -194,7 +194,7 @@ class QueueInbox:
             if items is not None:
                 own = self._queues.receipts(batch).get(self._engine.core.name, Receipt())
                 entries = [self._entry(batch, item) for item in items]
-                self._items.open(batch, entries, own, self._taken_by_predecessors(batch, now))
+                self._items.open(batch, entries, own, self._taken_by_predecessors(batch))
 
     def _knows_predecessors(self, batch: Record, now: float) -> bool:
         """Return False while an inbox with an earlier receipt may be dead, but still seem alive."""
@@ -203,11 +203,11 @@ class QueueInbox:
         others = self._queues.receipts(batch, before=self._began)
         return not any(self._query.is_living(inbox, now) for inbox in others)
 
-    def _taken_by_predecessors(self, batch: Record, now: float) -> int:
+    def _taken_by_predecessors(self, batch: Record) -> int:
         """Return the items that gone inboxes had taken before ours began. A living one has another job."""
         taken = 0
         for inbox, receipt in self._queues.receipts(batch, before=self._began).items():
-            if not self._query.is_living(inbox, now):
+            if not any(member.name == inbox and member.is_live for member in self._query.members()):
                 taken |= receipt.taken
         return taken
 

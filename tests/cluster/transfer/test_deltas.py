@@ -101,9 +101,9 @@ def test_deltas_resume_after_a_publisher_restart(nodes: list[Node], tmp_path: Pa
     database.close()
 
 
-def test_new_weights_are_not_compressed_on_a_fast_link(nodes: list[Node], tmp_path: Path) -> None:
+def test_new_weights_shrink_by_a_quarter_under_a_high_limit(nodes: list[Node], tmp_path: Path) -> None:
     fp32 = numpy.random.default_rng(0).normal(0, 0.02, 2 * MIB).astype("<f4")
     path = tmp_path / "bf16.bin"
     path.write_bytes(fp32.view("<u2")[1::2].tobytes())
     came, spared = publish(nodes, "models", path)
-    assert (came >= 2 * path.stat().st_size, spared) == (True, 0)
+    assert came + spared == 2 * path.stat().st_size and spared > (came + spared) / 4
