@@ -232,17 +232,6 @@ class Deliveries:
         """Return whether this resolved path is a delivered folder that still lacks its skipped files."""
         return any(destination.lacks_skipped(real, files) for destination in self._destinations.values())
 
-    def with_addition(self, reals: Collection[Path]) -> ArtifactKey | None:
-        """Return the delivered folder to which a program has added one of these resolved paths, if any."""
-        found = filter(None, (destination.added_among(reals) for destination in self._all()))
-        return next((key for key, _ in found), None)
-
-    async def give_up(self, reals: Collection[Path]) -> None:
-        """Leave that folder to the user, whose version of it is about to be published."""
-        for destination in self._all():
-            if found := destination.added_among(reals):
-                await destination.give_up(found[1])
-
     async def owns(self, real: Path) -> bool:
         """Return whether this resolved path holds an unmodified delivery, which must not be published.
 

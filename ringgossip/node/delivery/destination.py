@@ -212,26 +212,6 @@ class Destination:
         rule = self.planner.rule_for(entry.key)
         return rule is None or not any(map(rule.excluded_inside(entry.key.name).has, files))
 
-    def added_among(self, reals: Iterable[Path]) -> tuple[ArtifactKey, str] | None:
-        """Return the artifact and the path of a delivered folder to which one of these files was added."""
-        ours: dict[str, set[str]] = {}
-        for real in reals:
-            path = self.entry_above(real)
-            entry = None if path is None else self.planner.entries.get(path)
-            if path is None or entry is None or entry.is_away or entry.signature is None:
-                continue
-            files = entry.contents[-1].files if entry.contents else None
-            if path not in ours:
-                ours[path] = {file.path for file in files or ()}
-            inner = self._relative(real).removeprefix(f"{path}/")
-            if files is not None and inner not in ours[path] and "__pycache__" not in inner.split("/"):
-                return entry.key, path
-        return None
-
-    async def give_up(self, path: str) -> None:
-        """Leave a delivered folder to the user."""
-        await self._thread.call(partial((await self.open()).forget, path))
-
     async def owns(self, real: Path) -> bool:
         """Return whether `real` is an unmodified delivery, or inside a delivered folder."""
         # A folder on a file server that hangs must not stop the publications from other folders.

@@ -8,7 +8,6 @@ import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import filterfalse
 from pathlib import Path
 
 import trio
@@ -19,7 +18,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.named_paths import link_metadata
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
-from ringgossip.content.record import GROWING, ArtifactKey
+from ringgossip.content.record import GROWING
 from ringgossip.errors import (
     ArtifactRefused,
     OperationFailed,
@@ -247,13 +246,13 @@ class Attempts:
             if self.deliveries is None:
                 return False
             delivered = [path for path in paths if await self.deliveries.owns(path)]
-            paths_inside = filterfalse(self.scanner.selection.ignores_any, self.scanner.paths_of(name))
-            inside = [self.scanner.top / path for path in paths_inside] if delivered else []
-            extended = self.deliveries.with_addition(inside)
-            if not delivered or extended is not None:
-                self._require_publishable(name, real, extended)
-                if extended is not None and name.endswith("/"):
-                    await self.deliveries.give_up(inside)
+            if not delivered:
+                files = [path.removeprefix(name) for path in self.scanner.paths_of(name)]
+                if self.deliveries.lacks_skipped(real, files):
+                    raise OperationFailed(
+                        "it was delivered without the files that this node skips, and other nodes would lose "
+                        "those: change it on a node that has them, or rename it"
+                    )
                 return False
             if delivered == [real] and self._is_counting_link(name, real):
                 # No program has saved it here. Like a file found at startup, it must not replace a newer one.
@@ -270,22 +269,6 @@ class Attempts:
                 self.copies.note_delivered(name)
             self.settling.refused.pop(name, None)
         return True
-
-    def _require_publishable(self, name: str, real: Path, extended: ArtifactKey | None) -> None:
-        """Raise `OperationFailed` if a program's change to a delivered folder would harm other nodes.
-
-        `extended` is that folder, if the program has only added files. They travel with a new version of it.
-        """
-        files = [path.removeprefix(name) for path in self.scanner.paths_of(name)]
-        if self.deliveries is not None and self.deliveries.lacks_skipped(real, files):
-            raise OperationFailed(
-                "it was delivered without the files that this node skips, and other nodes would lose "
-                "those: change it on a node that has them, or rename it"
-            )
-        if extended is not None and extended.kind == self.share.kind and not name.endswith("/"):
-            raise OperationFailed(
-                f"it was added to {extended.name}, which travels whole: mirror this folder, or move the file"
-            )
 
     def _is_counting_link(self, name: str, real: Path) -> bool:
         """Return whether a name is a symlink to a model file, and readers get that name from us.
