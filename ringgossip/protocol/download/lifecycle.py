@@ -145,11 +145,11 @@ class Lifecycle:
 
     def _is_of_same_files(self, pulled: Record, record: Record) -> bool:
         """Return whether two saves have a name in common, as `model_5.pt` and `model_8.pt` have `last.pt`."""
-        if self._demand.is_for_others(pulled) and not self._demand.is_for_others(record):
+        is_partner = pulled.name in partners_of(record)
+        if not (is_partner or (record.size > TINY_BYTES and record.name in partners_of(pulled))):
             return False
-        if pulled.name in partners_of(record):
-            return True
-        return record.size > TINY_BYTES and record.name in partners_of(pulled)
+        # This test comes last: it is slow, and each queued file meets each running download.
+        return self._demand.is_for_others(record) or not self._demand.is_for_others(pulled)
 
     def _last_served(self, pull: Pull, now: float) -> float:
         """Return when a download last advanced. A model also does while it queues on a link or our limit."""
