@@ -150,7 +150,10 @@ def _unpickle(self: Any, values: list[Any]) -> None:
     A program that was started before an upgrade may pickle a configuration for `reload`. The values have no
     names, and `dataclasses` would assign them to the wrong keys.
     """
-    for entry, value in zip(fields(self), values, strict=True):
+    *_, last = entries = fields(self)
+    if last.name == "outbox" and len(values) == len(entries) - 1:  # The last release lacks only that key.
+        values = [*values, last.default]
+    for entry, value in zip(entries, values, strict=True):
         object.__setattr__(self, entry.name, value)
 
 

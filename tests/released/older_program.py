@@ -88,11 +88,8 @@ def operate(peer: Any) -> None:
     assert peer.new_gossip_key(bytes.fromhex(Path("key.order").read_text())) is not None
 
     config = load_config(Path("a.yaml").absolute())
-    try:  # Entries have gained keys, so this is refused: see the changelog.
-        answer = peer.reload(replace(config, copies=2))
-    except RinggossipError as error:
-        answer = str(error)
-    assert "restart your program" in answer
+    assert peer.reload(config) == ((), ())
+    assert peer.reload(replace(config, copies=2)) == (("copies",), ())
     assert peer.drain(0.1).copied >= 0
 
 
