@@ -459,9 +459,8 @@ class Destination:
                 self.planner.mark(slot)
         query = self.planner.query
         for slot in self._waiters:  # No event reports a loss from before this node joined.
-            if query.winning_version(query.versions_by_author(slot)) is None or not self.planner.is_in_use(
-                slot
-            ):
+            is_lost = query.winning_version(query.versions_by_author(slot)) is None
+            if is_lost or not self.planner.is_in_use(slot):
                 self.planner.mark(slot)
         self.planner.check_authors(trio.current_time())
 

@@ -86,9 +86,7 @@ class Outbox:
         self._subscription = tree.subscribe(self._selection)
         tree.events.mask_listeners.append(self._on_event)
         self._files = OutboxFiles(share.settle_seconds)
-        self._events: dict[
-            str, bool
-        ] = {}  # by path, since the last scan: whether it was last renamed into place
+        self._events: dict[str, bool] = {}  # since the last scan, by path: whether the last one was a rename
         self._batches: dict[int, _Batch] = {}  # by slot
         self._number = 0
         self._problems: dict[str, str] = {}  # by path; "" is the folder itself

@@ -136,7 +136,7 @@ class Reader:
         try:
             view[:] = self._copies.history.read(entry, manifest, index)
         except EntryDamaged as problem:
-            # The fault may be that of a later version, which a repair can mend.
+            # The fault may be that of a later version, which a repair can fix.
             self._copies.history.suspects[stored] = index
             raise ChunkMissing(str(problem)) from None
 

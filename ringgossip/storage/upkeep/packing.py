@@ -58,8 +58,8 @@ _MAX_SENT_SHARE: Final = 0.5  # Without a base, bf16 takes two thirds.
 _STEP_SECONDS: Final = 2.0  # Then the core is asked again.
 # Packing gives way to transfers for these seconds, plus the time of its bytes at this rate. It cannot wait
 # for ever: a trainer has to pack each save before the next but one, and a slow link is never idle.
-_PATIENCE: Final = 10.0
-_PATIENCE_RATE: Final = 50e6
+_DEFER_SECONDS: Final = 10.0
+_DEFER_RATE: Final = 50e6
 _RETRY_SECONDS: Final = 60.0
 _REPAIR_SECONDS: Final = 600.0  # How long a version waits for its lost base to be downloaded again.
 _MAX_WAITING: Final = 4096
@@ -161,8 +161,8 @@ class Packing:
         if not records:
             return False
         self._waiting_since = min(self._waiting_since, monotonic())
-        patience = _PATIENCE + sum(record.size for record in records) / _PATIENCE_RATE
-        return monotonic() < self._waiting_since + patience
+        timeout = _DEFER_SECONDS + sum(record.size for record in records) / _DEFER_RATE
+        return monotonic() < self._waiting_since + timeout
 
     def _is_worth_trying(self, record: Record) -> bool:
         stored = self._table.version(record)
