@@ -13,6 +13,7 @@ import pytest
 from ringgossip.cli.demo.data import write_checkpoint
 from ringgossip.cli.demo.story import file_hash, inspect_database
 from tests.helpers.cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
+from tests.helpers.deliveries import reload
 from tests.helpers.games import add_games, count_committed, create_games_db
 from tests.helpers.tcp_only import TcpOnly
 from tests.helpers.waiting import TIMEOUT, until
@@ -118,15 +119,15 @@ def test_disk_full_in_mid_transfer_is_reported_and_download_resumes(
     small.keys |= {
         "data": str(small.data),
         "disk": NO_RULES,
-        # The file is preallocated, so a full disk shows only at the next sync, up to 2.5 s later.
-        "bandwidth": {"receive_bytes_per_second": 4 * MIB},
+        # The file is preallocated, so a full disk shows only when the index has to grow, some seconds later.
+        "bandwidth": {"receive_bytes_per_second": MIB // 2},
     }
     origin.start()
     small.start()
     cluster.meet(origin, small)
     write_checkpoint(tmp_path / "long.pth", 40 * MIB)
     artifact = origin.client.publish("models", tmp_path / "long.pth").artifact
-    until(lambda: any(pull["done"] > 8 * MIB for pull in small.client.transfers()), "a part of it")
+    until(lambda: any(pull["done"] > MIB for pull in small.client.transfers()), "a part of it")
     fill_completely(small_disk / "ballast")
     until(lambda: any("disk is full" in line for line in small.lines), "it to say that its disk is full")
     probe_rounds([small], 1)
@@ -137,6 +138,7 @@ def test_disk_full_in_mid_transfer_is_reported_and_download_resumes(
     fetched = small.counter("chunk_bytes_received")
     assert fetched < artifact.size
     (small_disk / "ballast").unlink()
+    reload(small, bandwidth={})
     everywhere([small], artifact)
     path = small.catalog()[artifact.text].path
     assert path is not None

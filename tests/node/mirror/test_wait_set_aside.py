@@ -140,7 +140,7 @@ def test_pointer_goes_back_and_follows_the_repeated_step(tmp_path, has_reader):
         await save(10, a, None, latest=b"step-10")
         await start(c)
         assert "latest is back" in await warnings(a, set_aside=True)
-        await trio.sleep(1)  # The new record travels.
+        await until_quiet()  # The new record travels.
         assert not await warnings(c, set_aside=True)
         assert [(node.work / "models/latest").read_text() for node in (a, c)] == ["step-9"] * 2
         await save(10, a, c, latest=b"step-10")
