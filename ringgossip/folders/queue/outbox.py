@@ -87,6 +87,10 @@ class OutboxFiles:
         if has_late_ones:
             self._finished = dict(sorted(self._finished.items(), key=lambda file: _turn_of(file[1])))
 
+    def unchanged(self, path: str) -> None:
+        """Note that a path has a known state, perhaps again: a program may put a file back."""
+        self._unfinished.pop(path, None)
+
     def gone(self, path: str) -> None:
         """Note that a path has no file to send."""
         self._unfinished.pop(path, None)

@@ -203,7 +203,9 @@ class Outbox:
                 self._files.gone(path)
             elif not stat.S_ISREG(status.st_mode):
                 self._files.refuse(path, Signature.of(status), "an outbox sends only regular files")
-            elif not self._files.is_known(path, signature := Signature.of(status)):
+            elif self._files.is_known(path, signature := Signature.of(status)):
+                self._files.unchanged(path)
+            else:
                 is_renamed = any(map(events.get, (path, *(above[:-1] for above in folders_above(path)))))
                 seems_renamed = path not in events and signature.ctime > signature.mtime
                 is_open = is_open_database(file) or bool(has_writer(file))

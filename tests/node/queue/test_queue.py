@@ -397,3 +397,16 @@ async def test_trainer_that_starts_from_the_bucket_gets_only_what_was_not_taken(
     await start(new)
     await trio.sleep(180)
     assert paths(new) == ["w/b"]
+
+
+@pair
+async def test_file_that_is_put_back_holds_up_no_later_one(start, w, t):
+    put(w, "a.bin")
+    await trio.sleep(SOON)
+    sent = (folder(w) / "a.bin").stat()
+    (folder(w) / "a.bin").touch()
+    await trio.sleep(1)
+    os.utime(folder(w) / "a.bin", ns=(sent.st_atime_ns, sent.st_mtime_ns))
+    put(w, "b.bin")
+    await trio.sleep(SOON)
+    assert paths(t) == ["w/a.bin", "w/b.bin"]
