@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.helpers.mirrors.committing import PLAYER, shown, write
+from tests.helpers.mirrors.committing import PLAYER, delete, shown, write
 from tests.helpers.virtual.scenarios import MODELS, on
 
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
@@ -55,3 +55,13 @@ async def test_retention_keeps_the_newest_pairs_and_their_config(start, a, b):
 async def test_retention_keeps_the_newest_folders(start, a, b):
     await train(a, FOLDERS)
     assert shown(b).keys() == {*files(FOLDERS, 3, 4), "config.yaml", "latest"}
+
+
+@on(a=TRAINER, b=HOLDER | {"keep": [MODELS | {"newest": 4}]})
+async def test_history_gets_the_checkpoints_that_keep_leaves(start, a, b):
+    for step in range(1, 7):
+        write(a, *sorted(files(PAIRS, step)), size=1000)
+        delete(a, *(files(PAIRS, step - 1) if step > 1 else ()))
+        await trio.sleep(40)
+    trashed = {record.name for record in b.peer._engine.core.machines.trash.records()}
+    assert trashed in (files(PAIRS, 4), files(PAIRS, 3, 4), files(PAIRS, 2, 4))  # beside steps 5 and 6

@@ -4,12 +4,13 @@ Under `keep:` and `quota:`, the trash gets only what the other replicas leave. A
 `trash_order.py` chooses those that go, and `trash.py` deletes them.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from math import inf
 from typing import Final
 
 from ringgossip._base.disk_use import DiskUse
+from ringgossip.content.counted import checkpoint_of
 from ringgossip.content.record import Record
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.quotas import Account, charge_of
@@ -76,7 +77,7 @@ class TrashLimits:
     def _limits_of_keep(self, wall: float) -> Iterator[Limit]:
         """Yield the room that the other replicas leave under each `keep:` rule of node.yaml.
 
-        With `newest: 5` and three models in the inventory, the trash may have two more.
+        With `newest: 5` and three checkpoints in the inventory, the trash may have two more.
         """
         reason = "`keep:` leaves no room for it"
         kinds_in_trash = {record.kind for record in self._trashed}
@@ -85,9 +86,8 @@ class TrashLimits:
                 continue
             held = self._replicas_outside_trash(rule.kind)
             if rule.newest is not None:
-                counted = [record for record in held if counts_toward_newest(record)]
-                room = rule.newest - len(counted)
-                yield SizeLimit(reason, max(0, room), partial(_files_of_kind, rule.kind))
+                room = rule.newest - _checkpoints(filter(counts_toward_newest, held))
+                yield SizeLimit(reason, max(0, room), partial(_checkpoints_of_kind, rule.kind))
             if rule.bytes is not None:
                 room = rule.bytes - sum(record.size for record in held)
                 yield SizeLimit(reason, max(0, room), partial(_bytes_of_kind, rule.kind))
@@ -138,10 +138,14 @@ def _was_published_by(kind: str, cutoff: float, save: EndedSave) -> bool:
     return save.sample.kind == kind and save.saved_at / 1000 <= cutoff
 
 
-def _files_of_kind(kind: str, save: EndedSave) -> int:
+def _checkpoints_of_kind(kind: str, save: EndedSave) -> int:
     if save.sample.kind != kind:
         return _EXEMPT
-    return len(save.files)
+    return _checkpoints(save.files)
+
+
+def _checkpoints(files: Iterable[Record]) -> int:
+    return len(set(map(checkpoint_of, files)))
 
 
 def _bytes_of_kind(kind: str, save: EndedSave) -> int:
