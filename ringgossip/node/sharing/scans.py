@@ -23,9 +23,8 @@ from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.folder_events import SAVES, FolderEvents, Reported
 from ringgossip.node.sharing.tree import Tree
 
-_MAX_SCAN_DUTY: Final = (
-    0.1  # Scanning 100,000 files is slow, so spend at most this fraction of the time on it.
-)
+_MAX_SCAN_DUTY: Final = 0.1  # of the time; scanning 100,000 files is slow
+_MAX_SAVE_DUTY: Final = 0.25  # for examining the files of a large save again and again, until all are sent
 MANY_FILES: Final = 2000  # from which a mirror keeps a listing
 _MAX_RETRIED: Final = 32  # skipped files that each scan examines again, because the cause may lie elsewhere
 _MAX_FOLDERS_FOR_TOUCHES: Final = 32  # Each takes an inotify watch, and a system call in each scan.
@@ -135,6 +134,7 @@ class PartialScans:
         self._subscription.wake = wake
         self._skipped: dict[str, str] = {}  # the least recently examined first
         self._retries_all = False
+        self._last_seconds = 0.0
 
     def start(self, nursery: trio.Nursery) -> None:
         """The tree's owner runs its events."""
@@ -177,7 +177,12 @@ class PartialScans:
         if is_first:
             names |= dict.fromkeys(tree.listing.walk())
         seen = attempts.settling.seen
+        began = clock.monotonic()
         scan.found, scan.skipped, scan.gone = attempts.scanner.examine(tree.listing, names, seen)
+        if attempts.share.sends_saves:
+            seconds = clock.monotonic() - began
+            scan.cooldown = min(seconds, self._last_seconds) / _MAX_SAVE_DUTY
+            self._last_seconds = seconds
         if _follows_departures(attempts.share):
             self._departures.scanned(scan.found, names)
         return scan
