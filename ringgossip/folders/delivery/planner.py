@@ -24,6 +24,7 @@ program takes the files away. In a folder that this node also mirrors, the file'
 import json
 import math
 from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
@@ -332,6 +333,10 @@ class Planner:
                 self.mark(slot)
 
     # --- one slot ---------------------------------------------------------------------------------
+
+    def planning_swap(self) -> AbstractContextManager[None]:
+        """Return a context in which `decide` stays with the saves that it has chosen."""
+        return self._saves.frozen()
 
     def begin(self, slot: Slot) -> DeliverRule | None:
         """Take a dirty slot, and forget the results of its last check. Return its rule.

@@ -18,6 +18,7 @@ ends that wait. But if `step-6/` lacks the same files, the job has shrunk, and `
 """
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -94,9 +95,25 @@ class SaveDeliveries:
         self._dependants: dict[Slot, dict[Slot, None]] = {}  # slot -> the slots that wait for it
         self._searches: dict[Slot, _VersionSearch] = {}
         self._sought: dict[Slot, Record] = {}  # slot being searched for -> a waiting version of its torn save
+        self._is_frozen = False
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Keep choosing the same versions, even if a later save becomes whole.
+
+        The driver plans a batch of 20,000 files in several turns of its event loop. All must be of one save.
+        """
+        self._is_frozen = True
+        try:
+            yield
+        finally:
+            self._is_frozen = False
+            self.changed()
 
     def changed(self) -> None:
         """Clear the caches, because the catalog or this node's stored files have changed."""
+        if self._is_frozen:
+            return
         self._steps = FolderSteps(self._folder)
         self._by_author.clear()
         self._batches.clear()
@@ -274,7 +291,7 @@ class SaveDeliveries:
         if record.sequence > _first_sequence(record) or self._query.steps.of(record) is not None:
             return False
         pulled = (pull.record for pull in self._query.pulls() if not pull.stall_reported)
-        awaited = (file for file in pulled if is_same_save(file, record) and versions.is_needed(file.name))
+        awaited = (file for file in pulled if is_same_save(file, record) and versions.slot(file.name))
         return len(list(islice(awaited, _MANY_DOWNLOADS))) == _MANY_DOWNLOADS
 
     def _is_still_ahead(self, slot: Slot, newest: Record, versions: FolderVersions) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import trio
 
@@ -65,7 +65,27 @@ _OLDER_SECONDS: Final = 2.0  # between two searches for earlier versions of the 
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
 _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
+_PER_TURN: Final = 250  # paths that are handled before other tasks run
 MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
+
+_T = TypeVar("_T")
+
+
+class _InTurns(Generic[_T]):
+    """Iterates, and lets other tasks run in between. Without that, the members would take us for lost."""
+
+    def __init__(self, items: Iterable[_T]) -> None:
+        self._items = enumerate(items, 1)
+
+    def __aiter__(self) -> "_InTurns[_T]":
+        return self
+
+    async def __anext__(self) -> _T:
+        for number, item in self._items:
+            if number % _PER_TURN == 0:
+                await trio.lowlevel.checkpoint()
+            return item
+        raise StopAsyncIteration
 
 
 class _Retry(NamedTuple):
@@ -280,10 +300,8 @@ class Destination:
         self._wake.set()
         for slot in self._pending:
             self.planner.mark(slot)
-        for number, key in enumerate(self.planner.all_keys(left_out)):
+        async for key in _InTurns(self.planner.all_keys(left_out)):
             self.mark(key)
-            if number % 1000 == 999:
-                await trio.lowlevel.checkpoint()
 
     def _links_to_replicas(self, files: DeliveryFolder) -> dict[ArtifactKey, str]:
         """Return the paths of the links to games in this data folder, by the ledger."""
@@ -420,14 +438,12 @@ class Destination:
 
     async def _remove_misplaced(self, files: DeliveryFolder) -> None:
         """Remove what was delivered by other rules, or programs would find it twice."""
-        for number, (path, entry) in enumerate(list(files.ledger.entries.items())):
+        async for path, entry in _InTurns(list(files.ledger.entries.items())):
             if not entry.subject and self._is_misplaced(path, entry):
                 try:
                     await self._thread.call(partial(files.remove, path))
                 except (OSError, OperationFailed) as error:
                     log.warning("%s cannot be removed after its rule changed: %s", self.folder / path, error)
-            elif number % 1000 == 999:
-                await trio.lowlevel.checkpoint()
 
     def _is_misplaced(self, path: str, entry: DeliveredPath) -> bool:
         """Return whether `by_node` has changed, or this link is now excluded, or elsewhere with `dedupe`."""
@@ -473,9 +489,9 @@ class Destination:
             outcomes = await self._thread.call(partial(self._carry_out, files, jobs)) if jobs else []
         except Exception as error:
             outcomes = [error] * len(jobs)
-        for turn, outcome in zip(batch, outcomes, strict=True):
+        async for turn, outcome in _InTurns(zip(batch, outcomes, strict=True)):
             self._note_outcome(turn, outcome)
-        for turn in batch:
+        async for turn in _InTurns(batch):
             await self._end(files, turn)
         self._announcer.in_progress = []
         while files.ousted:
@@ -508,13 +524,14 @@ class Destination:
 
     async def _rest_of_swap(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
         turns = []
-        for slot in [other for other in first.swap if other != first.slot]:
-            self.planner.schedule(slot)
-            turn = await self._begin(files, slot)
-            if turn.job is None:
-                await self._end(files, turn)
-            else:
-                turns.append(turn)
+        with self.planner.planning_swap():
+            async for slot in _InTurns(other for other in first.swap if other != first.slot):
+                self.planner.schedule(slot)
+                turn = await self._begin(files, slot)
+                if turn.job is None:
+                    await self._end(files, turn)
+                else:
+                    turns.append(turn)
         return turns
 
     async def _begin(self, files: DeliveryFolder, slot: Slot) -> _Turn:

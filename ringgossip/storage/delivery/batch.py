@@ -15,14 +15,14 @@ from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.labels import labelled_entry, put_label
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.new_folders import NewFolders
-from ringgossip.storage.delivery.order import RACED, Order, Unsettled
+from ringgossip.storage.delivery.order import RACED, Order, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ownership import Ownership, PathContent, has_commits
 from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.rounds import Rounds
 from ringgossip.storage.delivery.staging import Staging, StagingPaths
 from ringgossip.storage.delivery.swapping import back_up, swap_in
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import Signature, Steps, free_bytes, require_inodes
+from ringgossip.storage.files.disk import ChunkMissing, Signature, Steps, free_bytes, require_inodes
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 
@@ -57,6 +57,7 @@ class DeliveryBatch:
         self.new_folders = NewFolders(folder)
         self.backed_up: list[str] = []  # the paths at which a user's file has made way
         self.failure = ""  # the first path whose copy has failed
+        self.has_lost_source = False  # as when the next save has replaced a replica since it was planned
         self.reserve = 0  # bytes that copies must leave free; set with the first lane
 
     def recovering(self, order: Order, steps: Steps[bool]) -> Steps[bool]:
@@ -66,6 +67,8 @@ class DeliveryBatch:
         except BaseException as error:
             if isinstance(error, OSError | StoreError):
                 self.failure = self.failure or order.path
+            if isinstance(error, SourceChanged | ChunkMissing):
+                self.has_lost_source = True
             try:
                 if order.path in self._taken:
                     self._recovery.recover([order.path], [self._taken[order.path]])

@@ -401,6 +401,8 @@ class Delivery:
             failure = self._batch.failure  # All copies are made by now.
             if failure and is_committed(self._record):
                 raise Blocked(f"it waits for {failure}, which is of the same commit")
+            if self._batch.has_lost_source:
+                raise Unsettled  # The retry finds the later save, and does not mix it with this one.
             if self._listing is None:
                 self._batch.new_folders.add(self._path, lane, self._ownership.require_own_parents(self._path))
             yield  # until the other files of the batch are here too
