@@ -24,7 +24,7 @@ from ringgossip.node.sharing.folder_events import SAVES, FolderEvents, Reported
 from ringgossip.node.sharing.tree import Tree
 
 _MAX_SCAN_DUTY: Final = 0.1  # of the time; scanning 100,000 files is slow
-_MAX_SAVE_DUTY: Final = 0.25  # for examining the files of a large save again and again, until all are sent
+MAX_SAVE_DUTY: Final = 0.25  # for going through the unsent files of a large save again and again
 MANY_FILES: Final = 2000  # from which a mirror keeps a listing
 _MAX_RETRIED: Final = 32  # skipped files that each scan examines again, because the cause may lie elsewhere
 _MAX_FOLDERS_FOR_TOUCHES: Final = 32  # Each takes an inotify watch, and a system call in each scan.
@@ -65,6 +65,24 @@ class Scan:
         return None if self.gone is None else [*self.found, *self.gone]
 
 
+class DutyCycle:
+    """Limits repeated work to a share of the time."""
+
+    def __init__(self, share: float, last_seconds: float = 0.0) -> None:
+        self._share = share
+        self._last_seconds = last_seconds
+
+    def cooldown(self, began: float) -> float:
+        """Return the pause after work that has lasted since `began`.
+
+        One scan waits two minutes for a file server that hangs. The next must not be twenty minutes later.
+        """
+        seconds = clock.monotonic() - began
+        usual = min(seconds, self._last_seconds)
+        self._last_seconds = seconds
+        return usual / self._share
+
+
 class WholeScans:
     """Lists the whole folder each time. Events only cover the folders where the last saves were."""
 
@@ -74,7 +92,7 @@ class WholeScans:
         self._departures = departures
         self._judges_touches = judges_touches(attempts.share)
         self._latest_folders: list[str] = []
-        self._last_scan_seconds = math.inf
+        self._duty = DutyCycle(_MAX_SCAN_DUTY, last_seconds=math.inf)
         self._running = trio.CancelScope()
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -113,10 +131,7 @@ class WholeScans:
             self._latest_folders = scanner.latest_folders(scan.found, _MAX_FOLDERS_FOR_TOUCHES)
         if _follows_departures(share):  # also after an error: the whole folder may have been moved
             self._departures.scanned(scan.found)
-        seconds = clock.monotonic() - began
-        # One scan waits two minutes for a file server that hangs. The next must not be twenty minutes later.
-        scan.cooldown = min(seconds, self._last_scan_seconds) / _MAX_SCAN_DUTY
-        self._last_scan_seconds = seconds
+        scan.cooldown = self._duty.cooldown(began)
         return scan
 
 
@@ -134,7 +149,7 @@ class PartialScans:
         self._subscription.wake = wake
         self._skipped: dict[str, str] = {}  # the least recently examined first
         self._retries_all = False
-        self._last_seconds = 0.0
+        self._duty = DutyCycle(MAX_SAVE_DUTY)
 
     def start(self, nursery: trio.Nursery) -> None:
         """The tree's owner runs its events."""
@@ -155,7 +170,8 @@ class PartialScans:
         attempts = self._attempts
         names = list(attempts.settling.seen) if is_first else attempts.settling.to_examine()
         if attempts.share.sends_saves:
-            names += attempts.settling.open_names()  # A save also depends on its files that are being read.
+            # A save also depends on its files that are being read. If they are many, events have to do.
+            names += islice(attempts.settling.open_names(), MANY_FILES)
         names += attempts.stray_wals.names + attempts.scanner.vanished
         names += islice(self._skipped, None if self._retries_all else _MAX_RETRIED)
         self._retries_all = False
@@ -180,9 +196,7 @@ class PartialScans:
         began = clock.monotonic()
         scan.found, scan.skipped, scan.gone = attempts.scanner.examine(tree.listing, names, seen)
         if attempts.share.sends_saves:
-            seconds = clock.monotonic() - began
-            scan.cooldown = min(seconds, self._last_seconds) / _MAX_SAVE_DUTY
-            self._last_seconds = seconds
+            scan.cooldown = self._duty.cooldown(began)
         if _follows_departures(attempts.share):
             self._departures.scanned(scan.found, names)
         return scan

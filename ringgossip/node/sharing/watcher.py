@@ -18,6 +18,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base import clock
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
@@ -46,7 +47,15 @@ from ringgossip.node.sharing.previews import FolderPreviews
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
-from ringgossip.node.sharing.scans import MANY_FILES, PartialScans, Scan, WholeScans, judges_touches
+from ringgossip.node.sharing.scans import (
+    MANY_FILES,
+    MAX_SAVE_DUTY,
+    DutyCycle,
+    PartialScans,
+    Scan,
+    WholeScans,
+    judges_touches,
+)
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import (
     DUCKDB_WAL,
@@ -151,6 +160,7 @@ class SharedFolder:
         self._new_tree = new_tree
         self._previews = previews
         self._touches = Touches()
+        self._duty = DutyCycle(MAX_SAVE_DUTY)
         self._listen()
         self._sweep = self._demanded_sweep = 0  # see `Scan.sweep`
         self._has_new_save = False  # since the last scan began
@@ -245,6 +255,7 @@ class SharedFolder:
                 self._copies.scanned(settling, found, gone)
             if self.renames is not None:
                 await self.renames.scanned(settling, found, gone, self._workers)
+        began = clock.monotonic()
         backlog.take_back(found, scan.gone or ())
         absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
         settling.unfinished = self._unfinished(scan) | self._split_misjudged()
@@ -253,6 +264,8 @@ class SharedFolder:
         backlog.add(
             self._batches(scan, settling.process_scan(found, now, gone=scan.gone, is_extra=is_extra), now)
         )
+        if self.saves is not None:
+            scan.cooldown += self._duty.cooldown(began)
         return absent
 
     async def _follow_up(self, scan: Scan, absent: list[str], nursery: trio.Nursery) -> None:
