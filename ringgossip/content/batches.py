@@ -33,7 +33,7 @@ MAX_TRAILER_BYTES: Final = MAX_ITEMS * 8192
 _ID_BYTES: Final = 8
 _BATCH: Final = re.compile(r"outbox\.ringgossip/[^/]+/([0-9]{1,9})", re.ASCII)
 _RECEIPTS: Final = "inbox.ringgossip"
-HEARTBEAT_NAME: Final = f"{_RECEIPTS}/heartbeat"  # An inbox signs it while items wait, even if it takes none.
+HEARTBEAT_NAME: Final = f"{_RECEIPTS}/heartbeat"  # By it, a worker that starts knows of an absent inbox.
 
 
 class Item(NamedTuple):

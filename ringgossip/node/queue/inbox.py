@@ -388,7 +388,7 @@ class QueueInbox:
                 is_signing = self._query.is_signing(ArtifactKey(self.kind, core.name, name))
                 if (has_news or now >= since + _STALE_SECONDS) and not is_signing:
                     self._engine.perform(core.publish(page_draft(self.kind, name, pages[name]), now))
-            if self._listed and self._rules() and now >= self._heartbeat_at:
+            if self._rules() and now >= self._heartbeat_at:
                 self._heartbeat_at = now + HEARTBEAT_SECONDS
                 self._engine.perform(core.publish(heartbeat_draft(self.kind), now))
             for batch in self._abandoned(now):

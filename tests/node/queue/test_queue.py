@@ -410,3 +410,20 @@ async def test_file_that_is_put_back_holds_up_no_later_one(start, w, t):
     put(w, "b.bin")
     await trio.sleep(SOON)
     assert paths(t) == ["w/a.bin", "w/b.bin"]
+
+
+@on(w=WORKER, t=TRAINER, e=TRAINER)
+async def test_inbox_that_is_lost_before_the_first_item_counts_after_the_others_restart(start, w, t, e):
+    await trio.sleep(2 * SOON)
+    await e.stop()
+    await w.stop()
+    await t.stop()
+    put(w, "a")
+    await start(w)
+    await start(t)
+    await trio.sleep(2 * SOON)
+    assert take(t) == ["a"]
+    await trio.sleep(SOON)
+    await start(e)
+    await trio.sleep(2 * SOON)
+    assert take(e) == ["a"]
