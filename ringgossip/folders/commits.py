@@ -37,6 +37,7 @@ from typing import Any, Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.counted import checkpoint_folder
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED, is_committed
@@ -529,7 +530,10 @@ class Commits:
         if waiting := [name for name in sent.deleted.keys() - names if numbering_of(name).step]:
             arrived = self._last_arrived(scope, sent)
             arrived_at = arrived[0].attrs.published_at if arrived else 0
-            older = [name for name in waiting if sent.deleted[name][0] < arrived_at]
+            # Of a checkpoint that was deleted in part, readers keep all until they have that commit.
+            staying_folders = set(map(checkpoint_folder, self.committed)) - {""}
+            whole = (name for name in waiting if checkpoint_folder(name) not in staying_folders)
+            older = [name for name in whole if sent.deleted[name][0] < arrived_at]
             passed = self._passed(older, {record.name for record in arrived})
             yield from self._tombstones(sent, sorted(passed), arrived)
 
