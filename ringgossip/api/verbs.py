@@ -130,6 +130,15 @@ class Verbs:
         later step is renamed to a hidden backup, and that step ends, so that the program picks the whole one.
         """
 
+    @waiting()
+    def wait_for_checkpoint(self, kind: str, *, after: str = "", timeout: Seconds = 60.0) -> LocalArtifact:
+        """Wait until the newest checkpoint that `deliver:` has placed whole is another than `after`.
+
+        Pass the `path` of the last result as `after`, or nothing for any checkpoint. That path is the
+        checkpoint's folder or file, and its spelling differs if a save has overwritten it. The other fields
+        describe its main file. Raises `TimedOut`, and `UsageError` without a rule.
+        """
+
     @immediate()
     def artifacts(self, kind: str | None = None, *, unlisted: bool = False, **filters: Any) -> list[Artifact]:
         """Return the listed artifacts, including those with no local copy.
@@ -358,10 +367,10 @@ class Verbs:
         """
 
     @waiting(streamed=("nodes",))
-    def cluster(self) -> dict[str, Any]:
+    def cluster(self, timeout: Seconds = 5.0) -> dict[str, Any]:
         """Return the status of the whole cluster: `verdict`, `nodes`, `transfers`, `trouble` and more.
 
-        Queries the other members. An unresponsive member delays only the first call, by up to five seconds.
+        Queries the other members. An unresponsive one delays only the first call, by up to `timeout` seconds.
         """
 
     @waiting(key="members")

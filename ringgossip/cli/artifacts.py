@@ -230,6 +230,7 @@ def withdraw_command(
 @click.argument("kind")
 @click.argument("name", required=False)
 @click.option("--all", "everything", is_flag=True, help="With --delivered: all names that `deliver:` gets.")
+@click.option("--after", metavar="PATH", help="Instead of NAME: the newest checkpoint, once it is not PATH.")
 @click.option("--origin", metavar="NODE", help="Only versions published by NODE. [default: any node]")
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
@@ -242,6 +243,7 @@ def wait_command(
     kind: str,
     name: str | None,
     everything: bool,
+    after: str | None,
     delivered: bool,
     set_aside: bool,
     timeout: float,
@@ -254,12 +256,24 @@ def wait_command(
     The node downloads it even if its placement rules would not. If only an older version is here at the
     timeout, that path is printed with a warning. Exit code 1 if no version is here; the error says what is
     known about the artifact.
+
+    With --after, wait until the newest delivered checkpoint is another than PATH, and print its path. Give
+    what the last call printed, or "" for any checkpoint.
     """
     if set_aside and not everything:
         raise UsageError("--set-aside needs --all --delivered")
+    if after is not None:
+        if everything or any(one is not None for one in (name, *which.values())):
+            raise UsageError("--after takes no NAME, --all, origin or version")
+        if after and not Path(after).is_absolute():
+            after = str(Path(after).absolute())
+        with local_client(data) as client:
+            newest = client.wait_for_checkpoint(kind, after=after, timeout=timeout)
+        emit({"artifact": newest.as_dict()}, as_json, lambda: newest.path, is_file=True)
+        return
     if everything or name is None:
         if not (everything and delivered) or any(one is not None for one in (name, *which.values())):
-            raise UsageError("give a NAME, or --all --delivered without a name, origin or version")
+            raise UsageError("give a NAME, --after, or --all --delivered without a name, origin or version")
         with local_client(data) as client:
             found = client.wait_for_all(kind, timeout=timeout, set_aside=set_aside)
         for warning in dict.fromkeys(one.warning for one in found if one.warning):

@@ -1,6 +1,5 @@
 """The `members` command."""
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -56,12 +55,6 @@ def role_column(members: Sequence[Mapping[str, Any]]) -> list[str]:
 def host_and_name(member: Mapping[str, Any]) -> str:
     """Return the member's name, after its host name if it reports one because its name contains a hash."""
     return f"{member['host']} ({member['name']})" if member.get("host") else str(member["name"])
-
-
-def short_labels(members: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    """Return the host of each member that it identifies, by name. Containers often share a host name."""
-    uses = Counter(word for member in members for word in (member["name"], member.get("host")) if word)
-    return {member["name"]: member["host"] for member in members if uses[member.get("host")] == 1}
 
 
 def node_named(word: str, members: Sequence[Mapping[str, Any]]) -> str:

@@ -13,7 +13,7 @@ import click
 from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
-from ringgossip.cli.transfers import waiting_table
+from ringgossip.cli.transfers import time_left, waiting_table
 from ringgossip.problems import HEALTHY, USUAL_IN_A_SMALL_CLUSTER, Problem
 
 _MAX_ROWS = 4  # of each table, without --all
@@ -52,6 +52,9 @@ def status_command(everything: bool, data: Path | None, as_json: bool) -> int:
     """Show the local peer's health in one line, with what to do about problems, then a summary."""
     with local_client(data) as client:
         status = client.status()
+        if as_json and status["saves"]:  # The readers of a mirror are on other nodes.
+            cluster = client.cluster(timeout=1.0)
+            status |= {key: cluster[key] for key in ("checkpoints", "readers")}
     emit(status, as_json, lambda: _text(status, everything))
     return 0 if status["healthy"] else 1
 
@@ -66,6 +69,20 @@ def folders_text(folders: Sequence[Mapping[str, str]]) -> str:
     verbs = {"share": "shares", "mirror": "mirrors", "outbox": "has the outbox", "deliver": "delivers"}
     phrases = [f"{verbs[entry['use']]} {entry['kind']}={entry['folder']}" for entry in folders]
     return printable(", ".join(phrases)) or "none is shared or delivered"
+
+
+def checkpoint_text(row: Mapping[str, Any]) -> str:
+    """Return the checkpoint of a row of `checkpoints` or `readers`, and any version but the first."""
+    if row["checkpoint"] is None:
+        return "no checkpoint yet"
+    return f"{row['checkpoint']} (version {row['version']})" if row["version"] > 1 else str(row["checkpoint"])
+
+
+def behind_text(reader: Mapping[str, Any]) -> str:
+    """Return how far a row of `readers` is behind."""
+    if not reader["saves_behind"]:
+        return "up to date"
+    return f"{count_text(reader['saves_behind'], 'save')} and {time_left(reader['seconds_behind'])} behind"
 
 
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:
@@ -138,6 +155,8 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "folders", [folders_text(status["folders"])] if "folders" in status else []
     for mirror in status["saves"]:
         yield from _saves(mirror, is_named=len(status["saves"]) > 1)
+    for reader in status.get("readers", ()):
+        yield "shows", [printable(checkpoint_text(reader)), behind_text(reader)]
     for queue in status.get("queues", ()):
         yield "queue", [
             f"{queue['kind']} has {count_text(queue['waiting'], 'item')}",
@@ -176,6 +195,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "disk", [
         phrase("grows by {} a day", "disk growth_bytes_per_day") if growth > 0 else "",
         phrase("at its limit in {}", "disk limit_in_seconds"),
+        phrase("{} of history", "disk history_bytes"),
         phrase("{} of kept versions", "kept bytes"),
         phrase("checking {}", "checking bytes"),
     ]  # fmt: skip

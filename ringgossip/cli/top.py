@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base.node_labels import short_labels
 from ringgossip._base.text import bytes_text, names_text, printable, rate_text
 from ringgossip.cli.members import (
     host_and_name,
@@ -17,10 +18,10 @@ from ringgossip.cli.members import (
     is_refused,
     long_gone_line,
     role_column,
-    short_labels,
 )
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table
+from ringgossip.cli.status import behind_text, checkpoint_text
 from ringgossip.cli.transfers import time_left
 from ringgossip.errors import PeerGone
 from ringgossip.problems import Problem
@@ -43,7 +44,7 @@ Cluster = Mapping[str, Any]
 @data_option
 @json_option
 def top_command(data: Path | None, as_json: bool) -> None:
-    """Show a live view of the cluster: nodes, missing data, transfers and problems.
+    """Show a live view of the cluster: checkpoints, queues, nodes, transfers and problems.
 
     On a terminal it refreshes until Ctrl-C; to a file or a pipe it prints once.
     """
@@ -96,22 +97,27 @@ def said(seen: Cluster) -> str:
 
 
 def sections(seen: Cluster, lines: int = _ALL, width: int = _ALL) -> list[str]:
-    """Return the tables of problems, storage, transfers and nodes, shortened to about `lines` lines.
+    """Return the tables of the run, problems, storage, transfers and nodes, shortened to about `lines` lines.
 
     Advice is wrapped at `width` columns.
     """
-    found = []
-    if problems := _problems(seen):
+    hosts = short_labels(seen["nodes"])
+    found = [
+        _shortened(text, lines // share, 0)
+        for text, share in (
+            (_checkpoints(seen, hosts), 6),
+            (_readers(seen, hosts), 4),
+            (_queues(seen, hosts), 6),
+        )
+        if text
+    ]
+    if problems := _problems(seen, hosts):
         found.append(_wrapped(problems, width, lines // 3, seen["more_problems"]))
     found += filter(None, [_kinds(seen["kinds"]), _bucket(seen)])
     if seen["transfers"]:
         # Transfers get at most half of the remaining lines; nodes get the rest.
         room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
-        found.append(
-            _shortened(
-                _transfers(seen["transfers"], short_labels(seen["nodes"])), room, seen["more_transfers"]
-            )
-        )
+        found.append(_shortened(_transfers(seen["transfers"], hosts), room, seen["more_transfers"]))
     folded = long_gone_line(seen["nodes"])
     nodes = _nodes([node for node in seen["nodes"] if not node.get("long_gone")])
     room = lines - sum(part.count("\n") + 2 for part in found) - 1 - len(folded)
@@ -143,9 +149,73 @@ def _wrapped(problems: str, width: int, most: int, more: int) -> str:
     return "\n".join([*lines, *([f"and {more} more"] if more else [])])
 
 
-def _problems(seen: Cluster) -> str:
+def _table(head: Sequence[str], rows: Sequence[Sequence[object]], right: Sequence[str] = ()) -> str:
+    """Like `table`, without the columns that are empty in all rows. Without rows, the result is empty."""
+    used = [at for at in range(len(head)) if any(row[at] not in ("", None) for row in rows)]
+    return table([head[at] for at in used], [[row[at] for at in used] for row in rows], right) if rows else ""
+
+
+def _bytes(amount: int | None) -> str:
+    return "" if amount is None else bytes_text(amount)
+
+
+def _checkpoints(seen: Cluster, hosts: Mapping[str, str]) -> str:
+    rows = [
+        (
+            row["kind"],
+            hosts.get(row["node"], row["node"]),
+            checkpoint_text(row),
+            time_left(row["age_seconds"]),
+            bytes_text(row["size"]),
+            _bytes(row["cost_bytes"]),
+        )
+        for row in seen["checkpoints"]
+    ]
+    head = ("folder", "from", "newest checkpoint", "age", "size", "cost")
+    return _table(head, rows, right=head[3:])
+
+
+def _readers(seen: Cluster, hosts: Mapping[str, str]) -> str:
+    """Return the table of readers, the last in the run first. Those that are up to date share a row."""
+    names: dict[tuple[str, ...], list[str]] = {}
+    for row in sorted(seen["readers"], key=lambda row: (-row["saves_behind"], -row["seconds_behind"])):
+        names.setdefault((row["kind"], checkpoint_text(row), behind_text(row)), []).append(row["node"])
+    rows = [(_nodes_text(nodes, hosts, 3), *state) for state, nodes in names.items()]
+    return _table(("reader", "folder", "shows", "state"), rows)
+
+
+def _queues(seen: Cluster, hosts: Mapping[str, str]) -> str:
+    """Return the table of queues, and below them their workers, the slowest first."""
+    rows: list[tuple[object, ...]] = []
+    workers: list[tuple[object, ...]] = []
+    for queue in seen["queues"]:
+        rate = sum(worker["items_per_second"] for worker in queue["workers"])
+        inboxes = _nodes_text(queue["inboxes"], hosts, 2) or "none"
+        rows.append(
+            (
+                queue["kind"],
+                "all",
+                queue["waiting"],
+                time_left(queue["oldest_seconds"]),
+                _items(rate),
+                inboxes,
+            )
+        )
+        for worker in sorted(queue["workers"], key=lambda worker: worker["items_per_second"]):
+            name = hosts.get(worker["node"], worker["node"])
+            workers.append(
+                (queue["kind"], name, worker["waiting"], "", _items(worker["items_per_second"]), "")
+            )
+    head = ("queue", "from", "waiting", "oldest", "items/min", "inbox")
+    return _table(head, rows + workers, right=head[2:5])
+
+
+def _items(per_second: float) -> str:
+    return f"{60 * per_second:,.0f}"
+
+
+def _problems(seen: Cluster, hosts: Mapping[str, str]) -> str:
     """Return the table of problems."""
-    hosts = short_labels(seen["nodes"])
     rows = [
         (
             each.get("about") or _nodes_text(each["nodes"], hosts, 2),
@@ -177,7 +247,7 @@ def _kinds(kinds: Sequence[Mapping[str, Any]]) -> str:
         for each in kinds
     ]
     head = ("kind", "count", "size", "with sidecars", "keep versions", "pinned", "expire", "next in")
-    return table(head, rows, right=head[1:]) if rows else ""
+    return _table(head, rows, right=head[1:])
 
 
 def _bucket(seen: Cluster) -> str:
@@ -220,6 +290,7 @@ _FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
         "scanning" if figures.get("scanning") else str(figures.get("unpublished") or "")
     ),
     "lag": lambda figures: time_left(figures.get("lag_seconds") or None),
+    "history": lambda figures: _bytes(figures.get("history_bytes") or None),
     "kept": lambda figures: str(figures.get("kept") or ""),
     "pins": lambda figures: str(figures.get("pinned") or ""),
     "delivered": _delivered,
@@ -227,11 +298,9 @@ _FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
 
 
 def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
-    # These columns appear only if a node has something to show in them.
-    used = [name for name, cell in _FIGURES.items() if any(cell(node.get("figures", {})) for node in nodes)]
     labels = role_column(nodes) + (["zone"] if any(node.get("zone") for node in nodes) else [])
-    return table(
-        ("node", "state", *labels, "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
+    return _table(
+        ("node", "state", *labels, "lacks", "left", "holds", *_FIGURES, "in", "out", "disk", "version"),
         [
             (
                 host_and_name(node),
@@ -240,7 +309,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
                 _lacks(node),
                 time_left(node["seconds_left"]),
                 bytes_text(_sum(node["held"])) if node["reported"] else "",
-                *(_FIGURES[name](node["figures"]) for name in used),
+                *(cell(node.get("figures", {})) for cell in _FIGURES.values()),
                 _rate(node["receive_bytes_per_second"]),
                 _rate(node["send_bytes_per_second"]),
                 "" if node["disk_used"] is None else f"{node['disk_used']:.0%}",
@@ -248,7 +317,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
             )
             for node in sorted(nodes, key=_sort_key)
         ],
-        right=("left", "holds", *used, "in", "out", "disk"),
+        right=("left", "holds", *_FIGURES, "in", "out", "disk"),
     )
 
 

@@ -219,6 +219,7 @@ async def _opened(
                     ("counting absences", peer.monitor.gone.run),
                     ("watching for stalled folders", peer.monitor.stalled_folders.run),
                     ("the status report", peer.monitor.run),
+                    ("the report on checkpoints", peer.monitor.readers.run),
                     ("notices of termination", notices),
                 ):
                     kept = partial(engine.faults.keep_running, what, work)

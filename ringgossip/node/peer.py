@@ -75,6 +75,7 @@ class Peer:
         )
         self.wait_for = versions.wait_for
         self.wait_for_all = versions.wait_for_all
+        self.wait_for_checkpoint = versions.wait_for_checkpoint
         self.versions = versions.versions
 
         publishing = PublishingVerbs(engine, publisher, versions, shares)
@@ -101,6 +102,7 @@ class Peer:
         membership = MembershipVerbs(engine, monitor)
         self.members = membership.members
         self.cluster = membership.cluster
+        self.training_run = membership.training_run
         self.reachability = membership.reachability
         self.gone_nodes = membership.gone_nodes
         self.retire = membership.retire

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from ringgossip._base.node_labels import short_labels, with_labels
 from ringgossip.collecting.faults import printable
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
@@ -191,7 +192,7 @@ def quotas_to_json(core: "PeerCore") -> list[dict[str, Any]]:
     ]
 
 
-def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
+def overview_to_json(core: "PeerCore", named: Sequence[str], now: float) -> dict[str, Any]:
     """Return the cluster status that the cluster page and `ringgossip top` show."""
     seen = core.query.overview(now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
@@ -199,15 +200,21 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     long_gone = core.query.long_gone_members(now)
     nodes = sorted(seen.nodes, key=lambda node: (not node.here, node.name in long_gone))
     problems, listed = problems_of(seen.nodes), core.query.listed_amounts(now)
+    labels = short_labels([{"name": node.name, "host": node.facts.host} for node in nodes])
+    clauses = [with_labels(clause, labels) for clause in seen.clauses]
     return {
-        "verdict": seen.verdict,
+        "verdict": "; ".join(clauses),
+        "clauses": clauses,
         "status": verdict(problems),
         "mood": seen.mood,
         "cluster": core.query.cluster,
         "node": core.name,
+        **core.query.run(now, of_all=True),
+        "unknown_kinds": kinds_to_json(core.query.members(), named, uses_files=False)["unknown_here"],
+        "labels": labels,
         "trouble": _trouble_to_json(problems)[:_MAX_PROBLEMS],
         "problems": [
-            one.to_json() | {"nodes": names} for one, names in islice(problems.items(), _MAX_PROBLEMS)
+            _problem_to_json(found, names, labels) for found, names in islice(problems.items(), _MAX_PROBLEMS)
         ],
         "more_problems": max(0, len(problems) - _MAX_PROBLEMS),
         "nodes": [_node_to_json(node) | {"long_gone": node.name in long_gone} for node in nodes[:_MAX_NODES]],
@@ -220,6 +227,11 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
         "kinds": [asdict(one) for one in listed],
         "last_day": [{"received": came, "sent": left} for came, left in core.query.last_day_hours()],
     }
+
+
+def _problem_to_json(found: Problem, nodes: list[str], labels: Mapping[str, str]) -> dict[str, Any]:
+    sentences = {"text": with_labels(found.text, labels), "remedy": with_labels(found.remedy, labels)}
+    return found.to_json() | sentences | {"nodes": nodes}
 
 
 def _trouble_to_json(problems: Mapping[Problem, list[str]]) -> list[dict[str, str]]:

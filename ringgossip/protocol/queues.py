@@ -13,6 +13,8 @@ all done. If the author is gone, an inbox ends that batch with a cutoff (`conten
 What an inbox has had taken stays taken when it no longer counts. `content/batches.py` has the formats.
 """
 
+import math
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -39,12 +41,34 @@ from ringgossip.protocol.membership.node_metadata import DRAINED
 from ringgossip.protocol.policy.census import inbox_filter
 
 HEARTBEAT_SECONDS: Final = 60.0
+_RATE_SECONDS: Final = 60.0  # over which a worker's rate is averaged
+_MIN_RATE_SECONDS: Final = 5.0
 _NO_CONTENT: Final = (0, CHUNK_BYTES, root_hash(0, CHUNK_BYTES, b""))
 
 
 class _Page(NamedTuple):
     record: Record
     receipts: Mapping[bytes, Receipt]
+
+
+class _Rate:
+    """The items that one worker has lately published."""
+
+    def __init__(self) -> None:
+        self._batches: deque[tuple[float, int]] = deque()  # the Unix time and the items of each
+        self._began = math.inf
+
+    def add(self, batch: Record) -> None:
+        published_at = batch.attrs.published_at / 1000
+        self._began = min(self._began, published_at)
+        self._batches.append((published_at, all_items(batch).bit_count()))
+        while self._batches[0][0] < published_at - _RATE_SECONDS:
+            self._batches.popleft()
+
+    def per_second(self, wall: float) -> float:
+        seconds = min(_RATE_SECONDS, max(_MIN_RATE_SECONDS, wall - self._began))
+        items = sum(count for published_at, count in self._batches if published_at >= wall - _RATE_SECONDS)
+        return round(items / seconds, 3)
 
 
 class Queues:
@@ -58,14 +82,17 @@ class Queues:
         self._membership = context.membership
         self._batches: dict[str, dict[ArtifactKey, Record]] = {}  # by kind
         self._pages: dict[tuple[str, str], dict[str, _Page]] = {}  # by kind and name, and then by inbox
+        self._rates: dict[str, dict[str, _Rate]] = {}  # by kind and worker
 
     def on_record_admitted(self, record: Record) -> None:
         """Note a record that is new in the catalog, or was stored before the start."""
         if is_batch(record.name):
             batches = self._batches.setdefault(record.kind, {})
-            batches.pop(record.key, None)
+            before = batches.pop(record.key, None)
             if not record.withdrawn:
                 batches[record.key] = record
+                if before is None or before.root != record.root:
+                    self._rates.setdefault(record.kind, {}).setdefault(record.origin, _Rate()).add(record)
         elif is_page(record) and self._may_read(record):
             pages = self._pages.setdefault((record.kind, record.name), {})
             pages[record.origin] = _Page(record, receipts_in(record))
@@ -169,21 +196,40 @@ class Queues:
     # --- for people -------------------------------------------------------------------------------
 
     def to_json(self, now: float) -> list[dict[str, Any]]:
-        """Return the `queues` of `status`: for each kind, the items that are not done."""
+        """Return the `queues` of `status`: for each kind, the items that are not done, and who adds them."""
         rows = []
+        wall = self._context.clock.wall(now)
         for kind in self.kinds():
             inboxes = self.inboxes(kind, now)
-            waiting = {
-                batch: count
-                for batch in self.batches(kind)
-                if (count := (all_items(batch) & ~self.done(batch, inboxes)).bit_count())
-            }
-            oldest = min((batch.attrs.published_at for batch in waiting), default=None)
-            age = None if oldest is None else max(0.0, self._context.clock.wall(now) - oldest / 1000)
+            waiting = Counter[str]()
+            oldest = math.inf
+            for batch in self.batches(kind):
+                if count := (all_items(batch) & ~self.done(batch, inboxes)).bit_count():
+                    waiting[batch.origin] += count
+                    oldest = min(oldest, batch.attrs.published_at / 1000)
+            workers = [
+                {"node": name, "waiting": waiting[name], "items_per_second": rate.per_second(wall)}
+                for name, rate in sorted(self._rates.get(kind, {}).items())
+            ]
             rows.append(
-                {"kind": kind, "waiting": sum(waiting.values()), "oldest_seconds": age, "inboxes": inboxes}
+                {
+                    "kind": kind,
+                    "waiting": waiting.total(),
+                    "oldest_seconds": round(max(0.0, wall - oldest), 1) if waiting else None,
+                    "inboxes": inboxes,
+                    # A living worker that has stopped producing stays, with a rate of 0.
+                    "workers": [
+                        row
+                        for row in workers
+                        if row["waiting"] or row["items_per_second"] or self._is_live(str(row["node"]))
+                    ],
+                }
             )
         return rows
+
+    def _is_live(self, name: str) -> bool:
+        peer = self._membership.peer_named(name)
+        return peer is not None and self._membership.is_live(peer)
 
 
 def page_draft(kind: str, name: str, receipts: Mapping[bytes, Receipt]) -> Draft:

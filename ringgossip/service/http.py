@@ -40,7 +40,7 @@ _WRITE_SIZE = 256 * 1024  # A download is aborted if one such write takes over `
 _STALLED_SECONDS = 60.0
 _CONNECTION_SECONDS = 300.0  # maximum lifetime of a connection, so that no client holds a slot forever
 _READ = 16 * 1024
-_KEEPALIVE_SECONDS = 15.0  # An idle feed sends keepalives to detect disconnected clients.
+_KEEPALIVE_SECONDS = 3.0  # An idle feed sends an event, so that each side notices when the other is gone.
 _HOST = re.compile(r"(?:\[(?P<six>[0-9A-Fa-f:.]+)\]|(?P<name>[^\s:@/\[\]]+))(?::[0-9]*)?")
 
 
@@ -380,7 +380,7 @@ async def _send_feed(http: h11.Connection, stream: Stream, feed: Feed, head: boo
             await send(h11.Data(data=b"data: " + line + b"\n\n"))
         elif now >= sent_at + _KEEPALIVE_SECONDS:
             sent_at = now
-            await send(h11.Data(data=b": nothing new\n\n"))
+            await send(h11.Data(data=b"event: unchanged\ndata:\n\n"))
         await trio.sleep(feed.seconds)
     await send(h11.EndOfMessage())
 

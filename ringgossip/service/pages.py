@@ -11,7 +11,7 @@ import re
 import resource
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.resources import files
 from itertools import accumulate
 from typing import Any
@@ -42,8 +42,8 @@ from ringgossip.service.http import Feed, Page, Pages, Query, json_page
 # Every peer counter is exported as `ringgossip_*_total`, and the most used ones also under Prometheus' naming
 # convention, with the unit last.
 #
-# Every series exists from startup, so that `rate()` sees its first increment and alerts never refer to a
-# missing series. This module is imported only if `status:` is set.
+# Except for those of the run, every series exists from startup, so that `rate()` sees its first increment and
+# alerts never refer to a missing series. This module is imported only if `status:` is set.
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -96,6 +96,38 @@ CONVENTIONAL = {
     "received_datagram_bytes": "datagram_bytes_received",
     "sent_datagram_bytes": "datagram_bytes_sent",
 }
+
+# Table of the run -> (its keys that become labels, and those that become gauges, with name and help text).
+# A checkpoint's name is no label, because each save would then begin a series.
+_RUN_GAUGES = {
+    "checkpoints": (
+        {"kind": "kind", "node": "author"},
+        {
+            "age_seconds": ("checkpoint_age_seconds", "Age of the newest checkpoint"),
+            "size": ("checkpoint_size_bytes", "Size of the newest checkpoint"),
+            "cost_bytes": ("checkpoint_cost_bytes", "Bytes that a reader received for its checkpoint"),
+        },
+    ),
+    "readers": (
+        {"kind": "kind", "node": "reader", "folder": "folder"},
+        {
+            "age_seconds": ("reader_checkpoint_age_seconds", "Age of the checkpoint that a folder shows"),
+            "saves_behind": ("reader_behind_saves", "Saves after the checkpoint that a folder shows"),
+            "seconds_behind": ("reader_behind_seconds", "Age of the first save that a folder lacks"),
+        },
+    ),
+    "queues": (
+        {"kind": "kind"},
+        {
+            "waiting": ("queue_items", "Items of a queue that are not done"),
+            "oldest_seconds": ("queue_oldest_seconds", "Age of the oldest item that is not done"),
+        },
+    ),
+    "workers": (
+        {"kind": "kind", "node": "worker"},
+        {"items_per_second": ("queue_items_per_second", "Items that a worker adds, over the last minute")},
+    ),
+}
 _NO_LETTER = re.compile(r"[^a-z0-9_]")
 
 
@@ -115,6 +147,7 @@ class PeerCollector(Collector):
         self._counters = counters
         self._gauges = gauges
         self._queue = queue
+        self.run: Mapping[str, Sequence[Mapping[str, Any]]] = {}  # as of this scrape
 
     def collect(self) -> Iterable[Metric]:
         """Yield the current value of every metric."""
@@ -122,6 +155,7 @@ class PeerCollector(Collector):
             "ringgossip", "Node name and version", value={"node": self._node, "version": __version__}
         )
         yield from self._sync()
+        yield from self._run()
         counted = {**dict.fromkeys(COUNTERS, 0), **self._counters()}
         for name, value in sorted(counted.items()):
             safe = _NO_LETTER.sub("_", name.lower()).removesuffix("_total")
@@ -136,6 +170,20 @@ class PeerCollector(Collector):
         for event, count in sorted({**none, **self._tally.events}.items()):
             events.add_metric((event,), count)
         yield events
+
+    def _run(self) -> Iterable[Metric]:
+        tables = dict(self.run)
+        queues = tables.get("queues", ())
+        tables["workers"] = [
+            {**worker, "kind": queue["kind"]} for queue in queues for worker in queue["workers"]
+        ]
+        for table, (labels, gauges) in _RUN_GAUGES.items():
+            for key, (name, meaning) in gauges.items():
+                family = GaugeMetricFamily(f"ringgossip_{name}", meaning, labels=list(labels.values()))
+                for row in tables.get(table, ()):
+                    if row[key] is not None:
+                        family.add_metric([row[label] for label in labels], row[key])
+                yield family
 
     def _sync(self) -> Iterable[Metric]:
         tally = self._tally
@@ -216,7 +264,8 @@ def pages_of(peer: Peer) -> Pages:
     def queue() -> Mapping[str, int]:
         return Counter(transfer.artifact.partition("/")[0] for transfer in peer.transfers())
 
-    prometheus = Metrics(PeerCollector(peer.name, peer.monitor.tally, counters, peer.monitor.gauges, queue))
+    collector = PeerCollector(peer.name, peer.monitor.tally, counters, peer.monitor.gauges, queue)
+    prometheus = Metrics(collector)
     cluster = ClusterPage(peer)
 
     async def health(query: Query) -> Page:
@@ -224,10 +273,11 @@ def pages_of(peer: Peer) -> Pages:
         return json_page(judged.as_dict(), 200 if judged.healthy else 503)
 
     async def status(query: Query) -> Page:
-        whole: Mapping[str, Any] = {**peer.status(), "process": process_facts()}
+        whole: Mapping[str, Any] = {**peer.status(), **await peer.training_run(), "process": process_facts()}
         return json_page(whole)
 
     async def metrics(query: Query) -> Page:
+        collector.run = await peer.training_run()
         return Page(200, CONTENT_TYPE, prometheus.text())
 
     return {
@@ -274,10 +324,10 @@ class ClusterPage:
         return Feed(self._latest)
 
     async def artifacts(self, query: Query) -> Page:
-        """Return a page of artifacts, selected by `kind`, `text`, `node`, `lacking`, `files` and `after`."""
+        """Return a page of artifacts, selected by the parameters of `search`."""
         params = {name: query.get(name, "")[:_MAX_PARAMETER] for name in ("kind", "text", "node", "after")}
-        lacking, files = (query.get(name, "") == "yes" for name in ("lacking", "files"))
-        return json_page(await self._peer.search(**params, lacking=lacking, files=files))
+        lacking, files, only = (query.get(name, "") == "yes" for name in ("lacking", "files", "only"))
+        return json_page(await self._peer.search(**params, lacking=lacking, files=files, only=only))
 
     async def _latest(self) -> bytes:
         async with self._made:

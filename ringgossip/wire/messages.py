@@ -622,6 +622,23 @@ ReportedProblem = tuple[
     Annotated[str, Text(PROBLEM_BYTES[4])],
 ]
 
+# A delivery folder's checkpoint, with the fields of `Reader` in `protocol/status/run.py`.
+MAX_READERS = 8
+HISTORY_POINTS = 60
+FOLDER_BYTES = 300
+ReportedReader = tuple[
+    Annotated[str, Text(32)],
+    Annotated[str, Text(FOLDER_BYTES)],
+    Count,
+    Count,
+    Annotated[tuple[Count, ...], Items(HISTORY_POINTS)],
+    Annotated[str, Text(128)],
+    Annotated[str, Text(1000)],
+    Count,
+    Count,
+    Count | None,
+]
+
 
 @frozen
 class ReportWanted(Message):
@@ -655,6 +672,7 @@ class Report(Message):
     of: Annotated[bytes, Bytes(8)] = b""
     problems: Annotated[tuple[ReportedProblem, ...], Items(MAX_PROBLEMS)] = ()
     figures: Annotated[tuple[tuple[Annotated[str, Text(32)], Count], ...], Items(32)] = ()
+    readers: Annotated[tuple[ReportedReader, ...], Items(MAX_READERS)] = ()
 
 
 # --- reachability checks --------------------------------------------------------------------------

@@ -284,7 +284,7 @@ async def test_feed_sends_each_change_once_and_then_keepalives(
     head, _, told = answer.partition(b"\r\n\r\n")
     assert b"text/event-stream" in head and b"no-store" in head
     assert [told.count(b"data: %d\n\n" % number) for number in (1, 2, 3)] == [1, 1, 1]
-    assert told.count(b": nothing new") > 5
+    assert told.count(b"event: unchanged") > 5
 
 
 async def test_page_receives_the_decoded_query() -> None:

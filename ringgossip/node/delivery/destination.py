@@ -31,6 +31,7 @@ from ringgossip.events import ArtifactDelivered
 from ringgossip.folders.delivery.inbox import inbox_identity
 from ringgossip.folders.delivery.links import may_link
 from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
+from ringgossip.folders.delivery.shown import ShownCheckpoints
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Announcer, Commands
@@ -129,6 +130,8 @@ class Destination:
             engine.store.held_listing,
         )
         self.planner.shared_kinds = {share.kind for share in engine.config.share if share.folder == folder}
+        self.checkpoints = ShownCheckpoints(self.planner)
+        self.batch_ended = trio.Event()  # It is replaced after each batch.
         self._engine = engine
         self._thread = engine.pools.for_folder()[0]
         engine.pools.watch(self._thread, folder, "a delivery into")
@@ -478,6 +481,8 @@ class Destination:
         for turn in batch:
             await self._end(files, turn)
         self._announcer.in_progress = []
+        self.batch_ended.set()
+        self.batch_ended = trio.Event()
         while files.ousted:
             self.mark(files.ousted.popleft())
         retries = map(self._pending.get, slots)

@@ -33,6 +33,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
         **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in MemberState},
         "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),
         "breakers_half_open": ("Routes whose breaker is half open", float(breakers["half_open"])),
+        "history_bytes": ("Bytes that the history takes on this disk", float(query.history_bytes())),
         **_disk_gauges(query.disk()),
         "certificate_expiry_timestamp_seconds": (
             "When this node's certificate expires, in Unix time",

@@ -38,6 +38,7 @@ from ringgossip.node.monitoring.lag import NodeLag
 from ringgossip.node.monitoring.lost_artifacts import lost_artifacts
 from ringgossip.node.monitoring.membership_problems import membership_problems
 from ringgossip.node.monitoring.named_kinds import NamedKinds
+from ringgossip.node.monitoring.readers import Readers
 from ringgossip.node.monitoring.single_relay import relay_problems
 from ringgossip.node.monitoring.stalled_folders import StalledFolders
 from ringgossip.node.overlays import OverlayWatch
@@ -110,6 +111,7 @@ class Monitor:
         self.unsent = UnsentData(engine, shares)
         self.continued_games = ContinuedGames(engine)
         self.lag = NodeLag(engine, self.unsent)
+        self.readers = Readers(engine, deliveries)
         self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
@@ -148,6 +150,7 @@ class Monitor:
         members = self.recent_members()
         states = Counter(member.state for member in core.query.shown_members(trio.current_time()))
         outcomes = self._outcomes
+        self.readers.refresh()
         held = core.query.inventory_count()
         add_up = partial(engine.store.stored, core.query.is_backup_copy)
         # The sizes are added up again early if their total has changed by about a tenth.
@@ -210,13 +213,13 @@ class Monitor:
             "folders": folders_to_json(self.config),
             "shared": self.skipped.shape(),
             "saves": self._shares.saves_to_json(now),
-            "queues": core.query.queues.to_json(now),
+            **core.query.run(now, of_all=False),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
             "stored": stored._asdict(),
             "kept": kept_to_json(core),
             "bucket": engine.bucket.to_json(),
-            "disk": self.forecast.to_json(self.config.disk),
+            "disk": self.forecast.to_json(self.config.disk) | {"history_bytes": core.query.history_bytes()},
             # Peers whose chunks go over TLS because the bulk connection failed, each with the reason.
             "chunks_over_tls": {
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
@@ -307,6 +310,7 @@ class Monitor:
             "pinned": sum(subject_of(key.name) == key.name for key in core.query.pins()),
             "kept": len(kept),
             "kept_bytes": sum(record.size for record in kept),
+            "history_bytes": core.query.history_bytes(),
             "lag_seconds": int(self.lag.seconds()),
             "unpublished": self.unsent.unpublished(),
             "publishing": int(self.unsent.has_queue()),
@@ -315,6 +319,7 @@ class Monitor:
             "bytes_sent_to_other_zones": self.counters.get("bytes_sent_to_other_zones", 0),
         }
         core.report(self.problems(self._watch.facts()), figures)
+        self.readers.refresh()
 
     async def run(self) -> None:
         """Keep our report current, so that a member's first request gets the truth, and drop stale labels."""

@@ -72,13 +72,15 @@ class ListingVerbs:
         lacking: bool = False,
         after: str = "",
         files: bool = False,
+        only: bool = False,
     ) -> dict[str, Any]:
         """Return one page of listed artifacts, filtered by `kind` and by `text` in the name.
 
-        With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
-        last artifact of the previous page. `files` leaves out the bundles of sidecars.
+        With `node`, return what that node holds, with `lacking` what it does not hold, and with `only` what
+        no other living node holds. `after` is the last artifact of the previous page. `files` leaves out the
+        bundles of sidecars.
         """
-        steps = self._engine.core.query.find(SearchQuery(kind, text, node, lacking, after, files))
+        steps = self._engine.core.query.find(SearchQuery(kind, text, node, lacking, after, files, only))
         while True:
             try:
                 next(steps)

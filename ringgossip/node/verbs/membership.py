@@ -14,6 +14,7 @@ from ringgossip.results import Extended, GoneNode, Member, Retired
 
 _ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
 _REPORTS_POLL = 0.02
+_BRIEF_POLL = 1.0  # seconds; a frozen member must not make a scrape time out
 
 
 class MembershipVerbs:
@@ -41,17 +42,33 @@ class MembershipVerbs:
             member["long_gone"] = member.name in long_gone
         return members
 
-    async def cluster(self) -> dict[str, Any]:
-        """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes."""
-        core = self._engine.core
+    async def cluster(self, timeout: float = REPORT_TIMEOUT) -> dict[str, Any]:
+        """Return the status of the whole cluster: a summary, the run, nodes, transfers, and problems."""
+        engine = self._engine
         self._monitor.report()
-        if not self._engine.closed:
-            self._engine.perform(core.poll_reports(trio.current_time()))
-            with trio.move_on_after(REPORT_TIMEOUT):
-                while core.query.reports_awaited() and not self._engine.closed:
-                    await trio.sleep(_REPORTS_POLL)
-                    self._engine.perform(core.poll_reports(trio.current_time()))
-        return overview_to_json(core, trio.current_time()) | {"bucket": self._engine.bucket.to_json()}
+        await self._poll(timeout)
+        overview = overview_to_json(engine.core, engine.named_kinds, trio.current_time())
+        return overview | {"bucket": engine.bucket.to_json()}
+
+    async def training_run(self) -> dict[str, list[dict[str, Any]]]:
+        """Return `checkpoints`, `readers` and `queues`. A node with a mirror asks for all readers."""
+        has_mirror = any(share.mirror for share in self._engine.config.share)
+        if has_mirror:
+            await self._poll(_BRIEF_POLL)
+        self._monitor.readers.refresh()
+        return self._engine.core.query.run(trio.current_time(), of_all=has_mirror)
+
+    async def _poll(self, timeout: float) -> None:
+        """Request the members' reports, and wait for them."""
+        engine = self._engine
+        if engine.closed:
+            return
+        engine.perform(engine.core.poll_reports(trio.current_time()))
+        with trio.move_on_after(min(timeout, REPORT_TIMEOUT)):
+            while engine.core.query.reports_awaited() and not engine.closed:
+                await trio.sleep(_REPORTS_POLL)
+                if engine.core.query.reports_awaited() and not engine.closed:
+                    engine.perform(engine.core.poll_reports(trio.current_time()))
 
     async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
         """Ask up to three members to connect back to this node, and return one report per member."""

@@ -64,6 +64,7 @@ from ringgossip.protocol.peer.verbs.table import TASKS
 from ringgossip.protocol.replicas.deleted_games.extraction import ExtractJob
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
+from ringgossip.protocol.status.run import Reader
 from ringgossip.wire.messages import Message, SignalForwarded
 
 
@@ -288,6 +289,10 @@ class PeerCore:
     def report(self, problems: Iterable[Problem], figures: Mapping[str, int]) -> None:
         """Set the problems and figures that our status report shows to operators."""
         self.machines.reports.describe(problems, figures)
+
+    def report_readers(self, readers: Iterable[Reader]) -> None:
+        """Set what our status report says of the checkpoints in our delivery folders."""
+        self.machines.reports.describe_readers(readers)
 
     def backdate(self, record: Record, since: float) -> None:
         """Set when a shared file first had the changes that we published as `record`, for the lag."""

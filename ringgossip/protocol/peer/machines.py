@@ -114,6 +114,7 @@ from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.requests.tasks import Tasks
 from ringgossip.protocol.settings import ProtocolSettings
+from ringgossip.protocol.status.checkpoints import Checkpoints
 from ringgossip.protocol.status.explaining import Explainer
 from ringgossip.protocol.status.reports import Reports
 from ringgossip.protocol.token_extensions import TokenExtensions
@@ -514,6 +515,7 @@ class Machines:
         self.unsent_versions = UnsentVersions(context, self.remembered)
         self.previews = Previews(context, restored.store)
         self.queues = Queues(context, may_return=self.absent_holders.may_return)
+        self.checkpoints = Checkpoints(context)
 
     def _build_removal(self, context: Context) -> None:
         """Construct the machines that know what readers need, and those that remove other copies."""

@@ -35,6 +35,8 @@ _ALL_PEERS: None = None  # what `replica_map` takes instead of a set of peers
 def on_download_finalised(m: Machines, record: Record, path: str, now: float) -> Out:
     """Handle a downloaded copy that is now verified and visible."""
     m.backups.on_download_complete(record, now)
+    if (pull := m.transfer.pull_of(record.root)) is not None:
+        m.checkpoints.on_downloaded(record, pull.bytes_received - pull.bytes_spared)
     out = on_copy_added(m, record, now)
     m.count("artifacts_completed")
     if m.versions.visible(record.key) == record:

@@ -167,6 +167,7 @@ def on_record_admitted(
     out = m.expiry.on_record_admitted(record, now)
     out += m.series.on_record_admitted(record)
     m.queues.on_record_admitted(record)
+    m.checkpoints.on_record_admitted(record, before)
     m.retention_rules.schedule_pass(record, now)
     m.absent_holders.on_record_admitted(record, before, now)
     m.bucket.uploads.on_artifact_changed(record, now)

@@ -8,6 +8,8 @@ Such an alias may say more than the method's name, which relies on its owner: `t
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from itertools import chain, starmap
+from typing import Any
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.catalog import Unlisted
@@ -37,6 +39,7 @@ from ringgossip.protocol.requests.answers import SyncProgress, UnderReplicated
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Waiting
 from ringgossip.protocol.status.overview import Overview, overview
+from ringgossip.protocol.status.run import Reader, checkpoints_to_json, readers_to_json
 from ringgossip.protocol.status.views import Search, Views
 
 _LONG_GONE = 3600.0  # seconds after which lists of members fold an absent one into a line
@@ -215,6 +218,7 @@ class Queries(MemberQueries):
         self.expects_receiver = m.unsent_versions.expects_receiver
 
         self.queues = m.queues
+        self.checkpoints = m.checkpoints
 
         # The bucket.
         self.bucket_evidence = m.placement.bucket_evidence
@@ -289,6 +293,10 @@ class Queries(MemberQueries):
     def trash_bytes(self) -> int:
         """Return the size of the trash. Thread-safe."""
         return self._m.trash.size
+
+    def history_bytes(self) -> int:
+        """Return what the trash and the undo copies take on disk."""
+        return self._m.trash.size + sum(map(self._m.trash.bytes_on_disk, self.undo_copies()))
 
     def pins(self) -> list[ArtifactKey]:
         """Return the artifacts that are pinned on this node."""
@@ -485,9 +493,26 @@ class Queries(MemberQueries):
 
     def overview(self, now: float) -> Overview:
         """Return the state of the cluster, from the latest status reports."""
-        return overview(
-            self.shown_members(now), self._m.reports, now, self._m.lost_versions.authors_in_doubt()
-        )
+        m = self._m
+        in_doubt = m.lost_versions.authors_in_doubt()
+        return overview(self.shown_members(now), m.reports, now, in_doubt, self.long_gone_members(now))
+
+    def run(self, now: float, *, of_all: bool) -> dict[str, list[dict[str, Any]]]:
+        """Return `checkpoints`, `readers` and `queues`. With `of_all`, the readers of all recent reports."""
+        m = self._m
+        living = {member.peer: member.name for member in self.members() if member.is_live}
+        readers = {m.name: m.reports.readers}
+        for peer, report in m.reports.known(now).items() if of_all else ():
+            if peer in living:
+                readers[living[peer]] = tuple(starmap(Reader, report.readers))
+        wall = self.wall(now)
+        return {
+            "checkpoints": checkpoints_to_json(
+                m.checkpoints, list(chain(*readers.values())), set(living.values()), wall
+            ),
+            "readers": readers_to_json(readers, wall),
+            "queues": m.queues.to_json(now),
+        }
 
     def shown_members(self, now: float) -> list[Member]:
         """Return `recent_members` and `unseen_members`, for people."""

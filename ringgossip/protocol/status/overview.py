@@ -1,6 +1,6 @@
 """Build the cluster overview from the members' states and reports.
 
-`verdict` gives the one-sentence summary that both the status page and `ringgossip top` show.
+`clauses` gives the one-sentence summary that both the status page and `ringgossip top` show.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -100,13 +100,21 @@ class NodeView:
 class Overview:
     """All members, sorted by name, and a one-sentence summary."""
 
-    verdict: str
+    clauses: tuple[str, ...]  # of the verdict; one may have a file's name with a semicolon
     mood: str  # overall status: good, moving or trouble
     nodes: tuple[NodeView, ...] = field(repr=False)
 
+    @property
+    def verdict(self) -> str:
+        return "; ".join(self.clauses)
+
 
 def overview(
-    members: Iterable[Member], reports: Reports, now: float, in_doubt: Collection[str] = ()
+    members: Iterable[Member],
+    reports: Reports,
+    now: float,
+    in_doubt: Collection[str] = (),
+    long_gone: Collection[str] = (),
 ) -> Overview:
     """Return the cluster overview as this node knows it.
 
@@ -114,20 +122,20 @@ def overview(
     """
     known = reports.known(now)
     nodes = tuple(
-        sorted(
-            (_node(member, known.get(member.peer), reports, member.name in in_doubt) for member in members),
-            key=lambda node: node.name,
-        )
-    )  # fmt: skip
-    return Overview(verdict(nodes, lacks_holders=bool(in_doubt)), mood(nodes), nodes)
+        _node(member, known.get(member.peer), reports, member.name in in_doubt, member.name in long_gone)
+        for member in sorted(members, key=lambda member: member.name)
+    )
+    return Overview(tuple(clauses(nodes, lacks_holders=bool(in_doubt))), mood(nodes), nodes)
 
 
-def _node(member: Member, report: Report | None, reports: Reports, has_lost: bool) -> NodeView:
+def _node(
+    member: Member, report: Report | None, reports: Reports, has_lost: bool, is_long_gone: bool
+) -> NodeView:
     if report is None or not member.is_live:
         silence = "" if reports.was_asked(member.peer) else "far"
         # Losing an ephemeral node is expected.
         is_lost = member.state is MemberState.DEAD and not member.facts.ephemeral
-        found = (node_lost(reports.has_listed(member.name), has_lost),) if is_lost else ()
+        found = (node_lost(reports.has_listed(member.name), has_lost, is_long_gone),) if is_lost else ()
         if is_lost and JOINED in member.facts.abilities and not has_lost:
             found = (Problem("node_lost", NOTE, "vanished", "no artifact was lost with it"),)
         return NodeView(member.name, member.state, member.facts, silence=silence, problems=found)
@@ -152,13 +160,15 @@ def _node(member: Member, report: Report | None, reports: Reports, has_lost: boo
     )
 
 
-def node_lost(has_listed: bool, has_lost: bool = False) -> Problem:
+def node_lost(has_listed: bool, has_lost: bool = False, is_long_gone: bool = False) -> Problem:
     """Return the problem of a dead member. `has_listed`: it has artifacts, which retiring it would unlist."""
-    remedy = "start it again, or `ringgossip retire` it if it will never return"
+    remedy = "start it again"
     if has_lost:
         remedy = "start it again: it may have the only copy of its newest files"
     elif has_listed:
         remedy = "start it again if you can. What it published stays available from its other holders"
+    elif is_long_gone:
+        remedy = "start it again, or `ringgossip retire` it if it will never return"
     return problem("node_lost", "lost", remedy)
 
 
@@ -199,8 +209,8 @@ def _unreported(nodes: Sequence[NodeView]) -> list[str]:
     return parts
 
 
-def verdict(nodes: Sequence[NodeView], lacks_holders: bool = False) -> str:
-    """Summarize in one sentence the worst error, which nodes are up, what they lack, and until when."""
+def clauses(nodes: Sequence[NodeView], lacks_holders: bool = False) -> list[str]:
+    """Summarize the worst error, which nodes are up, what they lack, and until when."""
     here = [node for node in nodes if node.here]
     lacking = sorted((node for node in here if node.lacked), key=lambda node: -node.bytes_lacked)
     whole = sum(node.reported and not node.lacked for node in here)
@@ -220,7 +230,7 @@ def verdict(nodes: Sequence[NodeView], lacks_holders: bool = False) -> str:
     elif worst is not None:
         where = "" if worst.about else f" on {names_text(errors[worst], 3)}"
         parts.insert(0, f"{problems.verdict(errors)}{where}: {worst.text}")
-    return "; ".join(parts)
+    return parts
 
 
 def _count(here: int, whole: int) -> str:

@@ -18,8 +18,18 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.lateness import refused_for_room
+from ringgossip.protocol.status.run import Reader
 from ringgossip.protocol.status.totals import LastDay, Total, listed_by_kind, sizes_by_kind, sums_by_kind
-from ringgossip.wire.messages import MAX_PROBLEMS, PROBLEM_BYTES, Arriving, Message, Report, ReportWanted
+from ringgossip.wire.messages import (
+    FOLDER_BYTES,
+    MAX_PROBLEMS,
+    MAX_READERS,
+    PROBLEM_BYTES,
+    Arriving,
+    Message,
+    Report,
+    ReportWanted,
+)
 
 PACE = 25  # requests per second; with fifty members, each is polled every two seconds
 REPORT_TIMEOUT = 5.0  # reply timeout in seconds; long enough for a busy machine
@@ -47,6 +57,7 @@ class Reports:
         self.last_day = LastDay(context.started_at)
         self._problems: tuple[Problem, ...] = ()
         self._figures: tuple[tuple[str, int], ...] = ()
+        self.readers: tuple[Reader, ...] = ()
         self._heard: dict[PeerId, tuple[float, Report]] = {}
         self._asked_at = self._reminded_at = -NEVER
         self._asked: dict[PeerId, bool] = {}  # polled member -> whether over a direct link
@@ -189,6 +200,11 @@ class Reports:
         self._problems = tuple(Problem(*map(_cut, problem, PROBLEM_BYTES)) for problem in worst)
         self._figures, self._own = tuple(figures.items()), None
 
+    def describe_readers(self, readers: Iterable[Reader]) -> None:
+        """Set the rows of our report on our delivery folders."""
+        self.readers = tuple(readers)
+        self._own = None
+
     def count_traffic(self, now: float) -> None:
         """Add the traffic since the last call to the current hour."""
         received = self._counters.get("chunk_bytes_received", 0)
@@ -212,6 +228,10 @@ class Reports:
             "",
             problems=self._problems,
             figures=self._figures,
+            readers=tuple(
+                row._replace(folder=_cut(row.folder, FOLDER_BYTES), checkpoint=_cut(row.checkpoint, 1000))
+                for row in self.readers[:MAX_READERS]
+            ),
         )
 
     def _arriving(self, pull: Pull) -> Arriving:

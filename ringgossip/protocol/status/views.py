@@ -162,11 +162,12 @@ class SearchQuery:
     """A search query; empty fields match anything. `after` is the last artifact of the previous page."""
 
     kind: str = ""
-    text: str = ""  # case-insensitive substring of `kind/origin/name`
+    text: str = ""  # case-insensitive substring of `kind/origin/name`, or of the origin's host
     node: str = ""
     lacking: bool = False  # match what `node` lacks instead of what it holds
     after: str = ""
     files: bool = False  # leave out the bundles of sidecars, except those whose file is not listed
+    only: bool = False  # match what `node` holds, or held when it stopped, and no other living node does
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,19 +188,31 @@ class Search:
         self._membership = context.membership
         self._inventory = context.inventory
         self._replica_map = context.replica_map
+        self._placement = context.placement
         self._views = views
 
     def find(self, wanted: SearchQuery) -> Generator[None, None, SearchResults]:
         """Return one page of results, yielding between batches."""
-        text = wanted.text.casefold()
+        text = wanted.text.strip().casefold()
+        members = self._membership.members()
+        origins = {member.name for member in members if text in member.facts.host.casefold()}
         node = self._membership.peer_named(wanted.node) if wanted.node else None
+        is_unknown = node is None or not (
+            self._membership.is_live(node) or self._replica_map.knows_holdings(node)
+        )
 
         def fits(record: Record) -> bool:
             if self._catalog.unlisted(record) or (wanted.files and self._has_file(record)):
                 return False
-            if text and text not in record.key.text.casefold():
+            if text and record.origin not in origins and text not in record.key.text.casefold():
                 return False
-            return not wanted.node or self._has(node, record) is not wanted.lacking
+            if not wanted.node:
+                return True
+            # We learn no holdings of a node that stopped before our start, but what it published was there.
+            has = record.origin == wanted.node if is_unknown else self._has(node, record)
+            if wanted.only:
+                return has and not self._is_elsewhere(node, record)
+            return has is not wanted.lacking
 
         count = size = 0
         first: list[Record] = []
@@ -225,4 +238,11 @@ class Search:
     def _has(self, node: PeerId | None, record: Record) -> bool:
         if node == self._membership.me:
             return self._inventory.holds_whole(record)
-        return node in self._membership.alive() and self._replica_map.has_copy(node, record)
+        return node is not None and self._replica_map.has_copy(node, record)
+
+    def _is_elsewhere(self, node: PeerId | None, record: Record) -> bool:
+        """Return whether the bucket, or a living member other than `node`, has a version."""
+        if node != self._membership.me and self._inventory.holds_whole(record):
+            return True
+        holders = self._placement.live_peers(self._replica_map.holders_of_this_or_later(record))
+        return any(peer != node for peer in holders) or self._placement.bucket.has_exactly(record)

@@ -116,6 +116,10 @@ class Trash:
         """Return whether a request has put a version of the trash back into the inventory, for a lease."""
         return self._context.inventory.holds(trashed)
 
+    def bytes_on_disk(self, record: Record) -> int:
+        """Return the size of a version's file, which may be a delta."""
+        return self._packed.get(record, record.size)
+
     def budget(self) -> int:
         """Return the most bytes that the trash may take.
 

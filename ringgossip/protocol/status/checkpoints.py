@@ -1,0 +1,209 @@
+"""An index of each kind's recent checkpoints, for `wait --after` and for the figures of a training run.
+
+The catalog has only the newest version of each name. To say that a worker is five saves behind, a peer must
+also remember the checkpoints that were overwritten or deleted since. It does so in memory.
+
+The index has models, and the mirrored files of other kinds. It leaves out what no program loads by itself:
+text, markers and pointers. `content/counted.py` says which files are one checkpoint.
+"""
+
+import re
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from heapq import nlargest
+from itertools import chain, count
+from posixpath import basename, dirname
+from typing import Final
+
+from ringgossip._base.bounded import put_newest
+from ringgossip.content.counted import checkpoint_folder, checkpoint_of, has_weights
+from ringgossip.content.named_paths import named_path
+from ringgossip.content.order import numbers, position
+from ringgossip.content.record import Record, publication_of
+from ringgossip.content.saves import members_of
+from ringgossip.content.series import numbering_of, series_of
+from ringgossip.content.shards import index_of
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.protocol.context import Context
+
+_MAX_CHECKPOINTS: Final = 1000  # of a kind
+_MAX_FILES: Final = 4096  # in those, and in a walk through one save
+_TEXT: Final = re.compile(r"\.(jsonl?|ya?ml|toml|txt|md|log|out|err|csv|py|sh|sha256)$|\.tfevents\.")
+_RARE_WEIGHTS: Final = (".msgpack", ".npy", ".pb", ".joblib", ".params", ".pdparams", ".eqx")
+_TRAINING_STATE: Final = re.compile(r"optim|^opt(?![a-z])|sched|scaler|rng|training_args", re.IGNORECASE)
+
+
+@dataclass(slots=True, eq=False)
+class Checkpoint:
+    """The weights of one checkpoint, by name. Its other files are their partners."""
+
+    group: Hashable
+    order: tuple[int, tuple[int, ...], int]  # the newest is greatest
+    files: dict[str, Record] = field(default_factory=dict)
+
+    def ranked(self) -> list[Record]:
+        """Return the files, beginning with the one that a worker is most likely to load."""
+        return sorted(self.files.values(), key=_rank)
+
+
+def _rank(file: Record) -> tuple[bool, bool, int, str]:
+    is_training_state = _TRAINING_STATE.search(basename(file.name)) is not None
+    return is_training_state, not numbering_of(file.name).step, -file.size, file.name
+
+
+def path_of(file: Record) -> str:
+    """Return the name of a file's checkpoint: its step's folder, the folder of its shards, or itself."""
+    path = dirname(file.name) if index_of(file.name) else file.name
+    return (checkpoint_folder(file.name) or path).removesuffix("/")
+
+
+def _order_of(file: Record) -> tuple[int, tuple[int, ...], int]:
+    # A deleted step that is brought back keeps its place. An overwritten `best.pt` is new, even from `cp -p`.
+    keeps_place = numbering_of(file.name).step or file.attrs.preexisting
+    published_at = file.attrs.published_at
+    return position(file)[0] if keeps_place else published_at, numbers(file.name), published_at
+
+
+def _is_of_a_run(record: Record) -> bool:
+    return record.kind == "models" or record.series != 0
+
+
+def _may_be_loaded(record: Record) -> bool:
+    if not record.size or _TEXT.search(record.name) or is_bundle(record) or named_path(record):
+        return False
+    if record.kind != "models" or has_weights(record):
+        return True
+    return record.name.endswith(_RARE_WEIGHTS) or numbering_of(record.name).is_labelled
+
+
+class _Window:
+    """The recent checkpoints of one kind."""
+
+    def __init__(self) -> None:
+        self._checkpoints: list[Checkpoint] = []
+        self._by_group: dict[Hashable, Checkpoint] = {}
+        self._added = 0  # files since the last sort
+        self.skipped: dict[str, Record] = {}  # by `path_of`: tombstones of names that we never saw listed
+
+    def add(self, file: Record) -> None:
+        index = None if checkpoint_folder(file.name) else index_of(file.name)
+        group = (file.origin, index) if index and not file.attrs.partners else checkpoint_of(file)
+        checkpoint = self._by_group.get(group)
+        before = None if checkpoint is None else checkpoint.files.get(file.name)
+        if before is not None and publication_of(before) == publication_of(file):
+            return  # It was only pinned, or got another lifetime.
+        if checkpoint is None or before is not None:
+            checkpoint = self._by_group[group] = Checkpoint(group, _order_of(file))
+            self._checkpoints.append(checkpoint)
+        if len(checkpoint.files) < _MAX_FILES:
+            checkpoint.files[file.name] = file
+            checkpoint.order = min(checkpoint.order, _order_of(file))
+        self._added += 1
+        if self._added >= _MAX_FILES:
+            self.newest_first()
+
+    def newest_first(self) -> list[Checkpoint]:
+        if self._added:
+            self._added = 0
+            self._checkpoints.sort(key=lambda checkpoint: checkpoint.order, reverse=True)
+            self._forget_oldest()
+        return self._checkpoints
+
+    def _forget_oldest(self) -> None:
+        files = sum(len(checkpoint.files) for checkpoint in self._checkpoints)
+        while len(self._checkpoints) > (_MAX_CHECKPOINTS if files <= _MAX_FILES else 16):
+            oldest = self._checkpoints.pop()
+            files -= len(oldest.files)
+            if self._by_group.get(oldest.group) is oldest:
+                del self._by_group[oldest.group]
+
+
+class Checkpoints:
+    """It has no timers and no effects. The first query fills it from the catalog."""
+
+    def __init__(self, context: Context) -> None:
+        self._catalog = context.catalog
+        self._inventory = context.inventory
+        self._windows: dict[str, _Window] | None = None
+        self._costs: dict[bytes, int] = {}  # by root
+
+    def on_record_admitted(self, record: Record, before: Record | None) -> None:
+        """Note a record that is new in the catalog, and has replaced `before`."""
+        if self._windows is not None and _is_of_a_run(record):
+            self._add(self._windows, record, is_first=before is None)
+
+    def on_downloaded(self, record: Record, cost: int) -> None:
+        """Note how many bytes the download of a version took."""
+        if _is_of_a_run(record):
+            put_newest(self._costs, record.root, cost, _MAX_FILES)
+
+    @staticmethod
+    def _add(windows: dict[str, _Window], record: Record, *, is_first: bool) -> None:
+        if not _may_be_loaded(record):
+            return
+        window = windows.setdefault(record.kind, _Window())
+        if not record.withdrawn:
+            window.add(record)
+        elif is_first:
+            put_newest(window.skipped, path_of(record), record, _MAX_CHECKPOINTS)
+
+    def _filled(self) -> dict[str, _Window]:
+        if self._windows is None:
+            self._windows = {}
+            by_kind: dict[str, list[Record]] = {}
+            for record in filter(_is_of_a_run, chain(self._catalog.records(), self._inventory.versions())):
+                by_kind.setdefault(record.kind, []).append(record)
+            for records in by_kind.values():
+                recent = nlargest(2 * _MAX_FILES, records, key=lambda record: record.attrs.modified_ns)
+                for record in sorted(recent, key=lambda record: record.attrs.published_at):
+                    self._add(self._windows, record, is_first=True)
+        return self._windows
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def kinds(self) -> list[str]:
+        """Return the kinds that have had a checkpoint."""
+        return list(self._filled())
+
+    def newest_first(self, kind: str) -> list[Checkpoint]:
+        """Return the recent checkpoints of a kind, including those that were overwritten or deleted."""
+        window = self._filled().get(kind)
+        return [] if window is None else window.newest_first()
+
+    def is_current(self, file: Record) -> bool:
+        """Return whether a version is listed, and not overwritten."""
+        newest = self._catalog.get(file.key)
+        if newest is None or self._catalog.unlisted(newest):
+            return False
+        return publication_of(newest) == publication_of(file)
+
+    def files_of(self, checkpoint: Checkpoint) -> list[Record]:
+        """Return a checkpoint's weights, and the files that were saved with them."""
+        first = next(iter(checkpoint.files.values()))
+        lookups = count()
+
+        def versions(name: str) -> Iterator[Record]:
+            file = checkpoint.files.get(name) or self._catalog.get(first.key._replace(name=name))
+            if file is None or next(lookups) >= _MAX_FILES:
+                return
+            # Steps that a first scan finds are one save, but not one checkpoint.
+            if name in checkpoint.files or not _may_be_loaded(file):
+                yield file
+
+        return list((members_of(first, versions).files | checkpoint.files).values())
+
+    def cost_of(self, file: Record) -> int | None:
+        """Return the bytes that we received for a version; None if we have not downloaded it in this run."""
+        return self._costs.get(file.root)
+
+    def skipped_between(self, older: Record, newer: Record) -> dict[str, Record]:
+        """Return the tombstones of the steps between two that came and went while this peer was away."""
+        series = series_of(older.name)
+        first, last = numbers(path_of(older)), numbers(path_of(newer))
+        return {
+            path: tombstone
+            for path, tombstone in self._filled()[older.kind].skipped.items()
+            if tombstone.attrs.published_at > older.attrs.published_at
+            and first < numbers(path) < last
+            and series_of(tombstone.name) == series
+        }
