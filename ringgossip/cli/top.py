@@ -166,7 +166,7 @@ def _checkpoints(seen: Cluster, hosts: Mapping[str, str]) -> str:
             hosts.get(row["node"], row["node"]),
             checkpoint_text(row),
             time_left(row["age_seconds"]),
-            bytes_text(row["size"]),
+            _bytes(row["size"]),
             _bytes(row["cost_bytes"]),
         )
         for row in seen["checkpoints"]
@@ -291,7 +291,6 @@ _FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
     ),
     "lag": lambda figures: time_left(figures.get("lag_seconds") or None),
     "history": lambda figures: _bytes(figures.get("history_bytes") or None),
-    "kept": lambda figures: str(figures.get("kept") or ""),
     "pins": lambda figures: str(figures.get("pinned") or ""),
     "delivered": _delivered,
 }

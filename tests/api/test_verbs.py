@@ -127,7 +127,11 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
     return tuple(usual[parameter] for parameter in required)
 
 
-KEYWORDS = {"notify": {"node_id": "alice"}, "offload": {"copies": 1, "timeout": 0.1}}
+KEYWORDS = {
+    "wait_for_checkpoint": {"timeout": 0.1},
+    "notify": {"node_id": "alice"},
+    "offload": {"copies": 1, "timeout": 0.1},
+}
 
 
 def is_of(value: Any, annotation: Any) -> bool:

@@ -5,6 +5,7 @@ from typing import Any
 
 from rich.console import Console
 
+from ringgossip._base.node_labels import short_labels, with_labels
 from ringgossip.cli import members
 from ringgossip.cli.top import _screen, said, sections
 
@@ -41,6 +42,9 @@ def seen(*nodes: dict[str, Any], transfers: int = 0) -> dict[str, Any]:
         "problems": [error("b", "is lost: start it again")],
         "more_problems": 0,
         "kinds": [],
+        "checkpoints": [],
+        "readers": [],
+        "queues": [],
         "nodes": list(nodes),
         "more_nodes": 0,
         "transfers": [one] * transfers,
@@ -54,7 +58,7 @@ def test_living_nodes_come_first_led_by_those_that_lack_data() -> None:
     rows = [line.split() for line in nodes.splitlines()]
     assert [row[0] for row in rows] == ["node", "c", "a", "b", "d"]
     assert rows[1][1:6] == ["alive", "1.0", "MiB", "of", "games"]
-    assert rows[2][2:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
+    assert rows[2][2:] == ["nothing", "3.0", "MiB", "2.5", "MB/s", "50%", "0.2.0"]
 
 
 def test_top_and_members_lead_with_the_host_and_fold_the_long_gone() -> None:
@@ -75,7 +79,11 @@ def test_top_and_members_lead_with_the_host_and_fold_the_long_gone() -> None:
 def test_host_stands_for_a_node_only_if_it_identifies_it() -> None:
     hosts = {"a": "gpu-1", "b": "pod", "c": "pod", "d": "trainer", "trainer": ""}
     nodes = [node(name, host=host) for name, host in hosts.items()]
-    assert members.short_labels(nodes) == {"a": "gpu-1"}
+    assert short_labels(nodes) == {"a": "gpu-1"}
+    sentence = "a lacks games/a/x.db; run `ringgossip retire a` (a)"
+    assert (
+        with_labels(sentence, {"a": "gpu-1"}) == "gpu-1 lacks games/a/x.db; run `ringgossip retire a` (gpu-1)"
+    )
     assert sections(seen(*nodes, transfers=1))[1].splitlines()[1].split()[1] == "gpu-1"
 
 
@@ -116,3 +124,14 @@ def test_bucket_without_a_writer_does_not_seem_complete() -> None:
     bucket = {"url": "file:///b", "artifacts": 7, "writers": []}
     row = sections(seen(node("a", figures={"bucket_waiting": 0})) | {"bucket": bucket})[1].splitlines()[1]
     assert row.split()[1:3] == ["7", "unknown"]
+
+
+def test_readers_come_first_led_by_the_slowest_and_the_others_share_a_row() -> None:
+    def reader(name: str, step: int, seconds: int = 0) -> dict[str, Any]:
+        behind = {"saves_behind": 9 - step, "seconds_behind": seconds}
+        return {"node": name, "kind": "models", "checkpoint": f"step-{step}", "version": 1} | behind
+
+    readers = [*(reader(f"n{number}", 9) for number in range(30)), reader("slow", 6, 30)]
+    _, slow, others = sections(seen(node("a")) | {"readers": readers})[0].splitlines()
+    assert slow.split(maxsplit=3) == ["slow", "models", "step-6", "3 saves and 30 s behind"]
+    assert "27 more" in others and others.endswith("up to date")

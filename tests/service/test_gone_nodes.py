@@ -5,9 +5,10 @@ from ringgossip.node.monitoring.tally import Tally
 from ringgossip.protocol.status.overview import node_lost
 
 
-def test_retire_is_advised_only_if_it_would_hide_nothing() -> None:
-    assert "retire" in node_lost(has_listed=False).remedy
-    assert "retire" not in node_lost(has_listed=True).remedy
+def test_retire_is_advised_only_after_an_hour_and_if_it_would_hide_nothing() -> None:
+    assert "retire" in node_lost(has_listed=False, is_long_gone=True).remedy
+    assert "retire" not in node_lost(has_listed=False).remedy
+    assert "retire" not in node_lost(has_listed=True, is_long_gone=True).remedy
 
 
 def test_labels_of_gone_nodes_are_dropped_after_an_hour() -> None:

@@ -40,7 +40,7 @@ class ShownCheckpoints:
         self._planner = planner
         self._query = planner.query
         self._index = planner.query.checkpoints
-        self._last: dict[str, Checkpoint] = {}  # by kind; the index forgets it if the folder is far behind
+        self._last: dict[str, Shown] = {}  # by kind; the index forgets it if the folder is far behind
 
     def standing(self, kind: str) -> Standing:
         """Return the newest whole checkpoint of a kind in the folder, and what is newer."""
@@ -51,13 +51,13 @@ class ShownCheckpoints:
             if main is None:
                 continue
             if (shown := self._if_whole(checkpoint, main)) is not None:
-                self._last[kind] = checkpoint
+                self._last[kind] = shown
                 break
             # If the user has deleted the last steps of a run that diverged, no reader is behind those.
             if missed or self._index.is_current(main):
                 missed.append(main)
         if shown is None:
-            missed = list(filter(self._index.is_current, missed))
+            missed = list(filter(self._is_since_rule_began, missed))
         if not missed:
             return Standing(shown, 0, None)
         times = {file.attrs.published_at for file in missed}
@@ -71,10 +71,16 @@ class ShownCheckpoints:
             saves = max(saves, missed[0].sequence - shown.main.sequence)
         return Standing(shown, saves, min([*times, *(file.attrs.published_at for file in unseen)]))
 
+    def _is_since_rule_began(self, file: Record) -> bool:
+        """A worker that has just joined is not behind the saves that were gone by then."""
+        slot = self._planner.slot_of(file.key)
+        is_later = slot is not None and file.attrs.published_at >= 1000 * self._planner.since(slot)
+        return is_later or self._index.is_current(file)
+
     def _candidates(self, kind: str) -> Iterator[Checkpoint]:
         yield from self._index.newest_first(kind)
         if kind in self._last:
-            yield self._last[kind]
+            yield self._last[kind].checkpoint
 
     def _is_taken(self, file: Record) -> bool:
         """Return whether a rule matches a file, and this node has it or does not refuse it."""
@@ -90,6 +96,9 @@ class ShownCheckpoints:
         slot = planner.slot_of(main.key)
         if slot is None or not planner.has(slot, main.root.hex()):
             return None
+        last = self._last.get(main.kind)
+        if last is not None and last.main == main and set(last.files) >= set(checkpoint.files.values()):
+            return last
         if self._lacks_index(main):
             return None
         files = list(filter(self._is_taken, self._index.files_of(checkpoint)))

@@ -16,6 +16,7 @@ from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
+from ringgossip.content.batches import is_batch
 from ringgossip.content.counted import checkpoint_folder, checkpoint_of, has_weights
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import numbers, position
@@ -24,6 +25,7 @@ from ringgossip.content.saves import members_of
 from ringgossip.content.series import numbering_of, series_of
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 
 _MAX_CHECKPOINTS: Final = 1000  # of a kind
@@ -65,7 +67,9 @@ def _order_of(file: Record) -> tuple[int, tuple[int, ...], int]:
 
 
 def _is_of_a_run(record: Record) -> bool:
-    return record.kind == "models" or record.series != 0
+    if record.kind == "models":
+        return True
+    return record.series != 0 and not KINDS[record.kind].has_games and not is_batch(record.name)
 
 
 def _may_be_loaded(record: Record) -> bool:
@@ -191,6 +195,13 @@ class Checkpoints:
                 yield file
 
         return list((members_of(first, versions).files | checkpoint.files).values())
+
+    def size_of(self, checkpoint: Checkpoint) -> int | None:
+        """Return the size of `files_of`; None for a data set with more files than the index holds."""
+        if len(checkpoint.files) >= _MAX_FILES:
+            return None
+        files = self.files_of(checkpoint)
+        return sum(file.size for file in files) if len(files) < _MAX_FILES else None
 
     def cost_of(self, file: Record) -> int | None:
         """Return the bytes that we received for a version; None if we have not downloaded it in this run."""

@@ -3,6 +3,7 @@
 `clauses` gives the one-sentence summary that both the status page and `ringgossip top` show.
 """
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import starmap
@@ -17,6 +18,7 @@ from ringgossip.protocol.status.reports import Reports
 from ringgossip.wire.messages import Report
 
 _NAMED = 2  # up to this many incomplete nodes get their own clause in the summary
+_FIGURE = re.compile(r"(?<![\w/-])\d[\d:.,-]*|s\b")  # a number outside a name, or a plural's ending
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,9 +177,14 @@ def node_lost(has_listed: bool, has_lost: bool = False, is_long_gone: bool = Fal
 def problems_of(nodes: Sequence[NodeView]) -> dict[Problem, list[str]]:
     """Return the cluster's problems, the worst first, each with the nodes that have it."""
     found: dict[Problem, list[str]] = {}
+    notes: dict[tuple[str, str], Problem] = {}
     for node in nodes:
         for reported in node.problems:
-            found.setdefault(reported, []).append(node.name)
+            first = reported
+            if reported.severity == NOTE:  # Each node has its own count and deadline in the same note.
+                first = notes.setdefault((reported.code, _FIGURE.sub("", reported.message)), reported)
+            is_again = node.name in found.get(first, ())
+            found.setdefault(reported if is_again else first, []).append(node.name)
     return {problem: found[problem] for problem in sorted(found, key=urgency)}
 
 

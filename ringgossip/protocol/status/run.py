@@ -69,7 +69,7 @@ def checkpoints_to_json(
                     "checkpoint": path_of(main) or ".",
                     "version": main.sequence,
                     "age_seconds": _age(main.attrs.published_at, wall),
-                    "size": sum(file.size for file in index.files_of(checkpoint)),
+                    "size": index.size_of(checkpoint),
                     "cost_bytes": _cost(
                         [row for row in readers if row.kind == kind and row.author in origins]
                     ),

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 from ringgossip._base.text import bytes_text, estimate_text, printable, rate_text
+from ringgossip.protocol.status.views import PAGE
 from tests.helpers.browser import Browser, browsing
 from tests.helpers.cluster import Cluster, free_port
 from tests.helpers.waiting import until
@@ -92,7 +94,7 @@ def test_page_shows_an_artifact_arrive_and_a_peer_die(
 
     slow.kill()
     says(browser, "verdict", "2 nodes, all hold everything", "slow is lost")
-    says(browser, "trouble", "fatal", "slow", "ringgossip retire")
+    says(browser, "trouble", "fatal", "slow", "start it again")
 
     # Keyboard only: move from the first column header to the second, and sort by it.
     browser.run("document.querySelector('[data-sort=Node]').focus()")
@@ -131,7 +133,7 @@ def test_list_of_artifacts_is_refreshed_while_the_feed_is_silent(
     address = f"127.0.0.1:{free_port('127.0.0.1')}"
     cluster.node("alone", status=address).start()
     open_page(browser, address)
-    browser.run("live.onmessage = live.onopen = null")  # Messages and reconnections also refresh the list.
+    browser.run("live.onmessage = null")  # Messages also refresh the list.
     browser.run("Date.now = () => 0; find(); findAgain(seen); find()")  # Now no refresh is pending or due.
     browser.run(f"{reason}; window.askedBefore = asking")
     until(lambda: browser.run("return asking > askedBefore"), "another request for the list")
@@ -193,11 +195,88 @@ def test_page_formats_like_the_cli_and_reconnects(browser: Browser, cluster: Clu
         {"name": "node-3", "host": "old", "state": "left", "long_gone": True},
     ]
     shown = browser.run(
+        "seen.labels = {'node-1': 'apple', 'node-2': 'pear'};"
         f"showNodes({{...seen, nodes: {json.dumps(others)}.map(each => ({{...seen.nodes[0], ...each}}))}});"
         "return [...document.querySelectorAll('#nodes tbody button, #gone')].map(each => each.innerText)"
     )
     assert shown == ["pear", "apple", "Gone for over an hour: old (node-3)"]
     alone.kill()
-    says(browser, "link", "no connection")
+    says(browser, "verdict", "No connection", "Last update at")
+    assert "No connection since" in browser.run("return document.title")
     alone.start()
+    says(browser, "verdict", "1 node")
+
+
+@pytest.mark.release
+def test_frozen_peer_makes_the_page_stale_wherever_it_is_scrolled(browser: Browser, cluster: Cluster) -> None:
+    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    alone = cluster.node("alone", status=address).start()
+    open_page(browser, address)
+    browser.run("document.getElementById('volume').style.height = '300vh'; scrollTo(0, 2000)")
+    alone.send(signal.SIGSTOP)
+    says(browser, "verdict", "No connection", "Last update at")
+    assert browser.run("return [scrollY > 0, byId('verdict').getBoundingClientRect().top]") == [True, 0]
+    alone.send(signal.SIGCONT)
     says(browser, "link", "live")
+
+
+@pytest.mark.release
+def test_feed_that_reaches_its_time_limit_is_no_lost_connection(browser: Browser, cluster: Cluster) -> None:
+    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    cluster.node("alone", status=address).start(
+        constants={"ringgossip.service.http._CONNECTION_SECONDS": 1.0}
+    )
+    open_page(browser, address)
+    browser.run(
+        "window.feeds = new Set(); window.states = new Set();"
+        "setInterval(() => { feeds.add(live); states.add(byId('link').innerText); }, 5)"
+    )
+    until(lambda: browser.run("return feeds.size") > 3, "three further feeds")
+    assert browser.run("return [...states]") == ["live"]
+
+
+@pytest.mark.release
+def test_operator_finds_a_file(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    (games := tmp_path / "games").mkdir()
+    (games / "a; `b`.db").write_text("no database")
+    (file := tmp_path / "part").write_text("weights")
+    share = [{"kind": "games", "folder": str(games), "settle_seconds": 0.1}]
+    watcher = cluster.node("watcher", status=address, share=share, want=[], copies=0).start()
+    other = cluster.node(
+        "other", deliver=[{"kind": "rollouts", "folder": str(tmp_path / "in")}], copies=0
+    ).start()
+    cluster.meet(watcher, other)
+    for number in range(PAGE + 1):
+        watcher.client.publish("models", file, name=f"part-{number:02}.bin")
+    open_page(browser, address)
+    says(browser, "trouble", "a; `b`.db")
+
+    says(browser, "artifacts", "part-00.bin", "Next")
+    browser.run("for (const _ of 'ab') document.querySelector('[data-turn=next]').click()")
+    says(browser, "artifacts", "part-50.bin")
+    browser.run("for (const _ of 'ab') document.querySelector('[data-turn=back]').click()")
+    says(browser, "artifacts", "part-00.bin")
+
+    browser.run("byId('text').value = 'part-07 '; byId('filter').dispatchEvent(new Event('input'))")
+    says(browser, "found", "1, ")
+    browser.post("/refresh", {})
+    assert "part-00" not in says(browser, "artifacts", "part-07.bin")
+    says(browser, "hints", "does not use the name rollouts", "Search on other")
+
+    browser.look(375, "light")
+    hidden = """return [...document.querySelectorAll('button')].filter(button => {
+        button.focus();
+        const {x, y, height} = button.getBoundingClientRect();
+        return !button.disabled && document.elementFromPoint(x + 4, y + height / 2) !== button;
+    }).length"""
+    assert browser.run(hidden) == 0
+
+    file.write_text("other weights")
+    other.client.publish("models", file, name="last.bin")
+    until(lambda: watcher.client.artifacts("models", name="last.bin"), "the record")
+    other.kill()
+    says(browser, "nodes", "dead")
+    browser.run("document.querySelector('[data-node=other]').click()")
+    says(browser, "hints", "other has stopped", "1 artifact is on no other node")
+    says(browser, "artifacts", "last.bin")

@@ -4,23 +4,27 @@ import pytest
 
 from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
-from ringgossip.problems import problem
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.overview import (
     Amount,
     Arrival,
     NodeView,
     Overview,
+    clauses,
     mood,
     node_lost,
     problems_of,
-    verdict,
 )
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.cores import core, give_input, world_of
 
 MB = 2**20
+
+
+def verdict(nodes: list[NodeView], **more: bool) -> str:
+    return "; ".join(clauses(nodes, **more))
 
 
 def whole(name: str) -> NodeView:
@@ -198,3 +202,15 @@ def test_member_is_long_gone_an_hour_after_it_left() -> None:
     query = world.nodes[0].core.query
     assert query.long_gone_members(3000.0) == set()
     assert query.long_gone_members(4000.0) == {world.nodes[2].name}
+
+
+def test_note_that_differs_only_in_its_figures_appears_once() -> None:
+    def awaits(name: str, text: str) -> NodeView:
+        return NodeView(name, MemberState.ALIVE, problems=(Problem("holders_awaited", "note", text, ""),))
+
+    nodes = [
+        awaits("a", "1 artifact waits for gpu-2 until 18:34 UTC (in 14 min 57 s)"),
+        awaits("b", "1,200 artifacts wait for gpu-2 until 18:35 UTC (in 15 min 00 s)"),
+        awaits("c", "1 artifact waits for gpu-3 until 18:34 UTC (in 14 min 57 s)"),
+    ]
+    assert list(problems_of(nodes).values()) == [["a", "b"], ["c"]]

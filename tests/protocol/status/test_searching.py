@@ -62,3 +62,18 @@ def test_node_filter_works_from_any_peer(world: World, asked: int) -> None:
     assert find(world, asked, node="carol", lacking=True).count == COUNT
     assert find(world, asked, node="bob", lacking=True).count == 0
     assert find(world, asked, node="nobody").count == 0
+
+
+def test_stopped_node_shows_what_it_held_and_what_only_it_holds() -> None:
+    rules = RuleSettings(want=("models",), copies=0)
+    made = world_of(PeerSpec("alice", rules=rules), PeerSpec("bob", rules=rules))
+    made.publish(0, "models", "best.pth", size=1000)
+    made.publish(1, "npz", "part.npz", size=1000)
+    assert made.run_until(lambda: find(made, node="bob").count == 2, 60.0) is not None
+    made.crash(1)
+    assert made.run_until(lambda: not core(made, 0).query.is_living("bob", made.now), 120.0) is not None
+    assert find(made, node="bob").count == 2
+    assert [view.record.name for view in find(made, node="bob", only=True, text=" .npz ").artifacts] == [
+        "part.npz"
+    ]
+    assert find(made, node="bob", only=True).count == 1

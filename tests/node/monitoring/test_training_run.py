@@ -1,0 +1,95 @@
+"""`wait --after`, and which checkpoint each reader shows. Real peers in virtual time."""
+
+import os
+from pathlib import Path
+
+import pytest
+import trio
+
+from ringgossip.errors import TimedOut
+from ringgossip.service.pages import pages_of
+from tests.helpers.mirrors.mirror_run import Run, on_peers, write
+from tests.helpers.virtual.queues import TRAINER, WORKER, folder, put, take
+from tests.helpers.virtual.scenarios import on
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+SLOW = {"receive_bytes_per_second": 20_000}
+
+
+async def after(run: Run, last: str, kind: str = "models") -> str:
+    return (await run.b.peer.wait_for_checkpoint(kind, after=last, timeout=30)).path
+
+
+@on_peers()
+async def test_worker_gets_each_kind_of_checkpoint_once(run: Run) -> None:
+    top, last = run.b.inbox / "models", ""
+    await run.save("config.json")
+    with pytest.raises(TimedOut, match="none is published"):
+        await after(run, last)
+    for files, path in (
+        (["step-1/model.pt", "step-1/optimizer.pt", "step-1/state.json"], "step-1"),
+        (["optimizer-2.pt", "model-2.pt", "last.pt"], "model-2.pt"),
+        (["a/model-00001-of-00002.bin", "a/model-00002-of-00002.bin", "a/model.bin.index.json"], "a"),
+    ):
+        await run.save(*files, rest=0)
+        last = (await run.b.peer.wait_for_checkpoint("models", after=last, timeout=200)).path
+        assert last == str(top / path) and all((top / file).exists() for file in files)
+    await run.save("train.log")
+    await run.a.peer.pin("models/a/model-2.pt")
+    with pytest.raises(TimedOut, match="no newer one"):
+        await after(run, last)
+
+
+@on_peers("weights")
+async def test_overwritten_file_gets_a_new_spelling_of_its_path(run: Run) -> None:
+    run.folder.mkdir(parents=True, exist_ok=True)
+    paths = [""]
+    for number in range(3):
+        await write(run, "policy.bin", b"\0weights %d" % number)
+        paths.append(await after(run, paths[-1], "weights"))
+        assert Path(paths[-1]).read_bytes() == b"\0weights %d" % number
+    assert len(set(paths)) == 4 and os.path.normpath(paths[-1]) == paths[1]
+    await run.b.stop()
+    await run.nursery.start(run.b.run)
+    assert await after(run, "", "weights") == paths[-1]
+
+
+@on_peers()
+async def test_slow_reader_is_behind_by_the_saves_that_it_has_missed(run: Run) -> None:
+    await run.save("step-1.pt", size=50_000)
+    view = await run.a.peer.cluster()
+    [newest], [reader] = view["checkpoints"], view["readers"]
+    assert (newest["checkpoint"], newest["size"]) == ("step-1.pt", 50_007)
+    assert 50_000 <= newest["cost_bytes"] < 51_000
+    assert (reader["node"], reader["checkpoint"], reader["saves_behind"]) == ("b", "step-1.pt", 0)
+
+    await run.b.stop()
+    await run.save("step-2.pt", size=10_000_000)
+    await run.save("step-3.pt", size=10_000_000)
+    await run.a.peer.withdraw("models/a/step-2.pt")
+    run.b.settings["bandwidth"] = SLOW
+    await run.nursery.start(run.b.run)
+    await trio.sleep(40)
+    [reader] = (await run.a.peer.cluster())["readers"]
+    assert (reader["checkpoint"], reader["saves_behind"]) == ("step-1.pt", 2)
+    assert reader["seconds_behind"] >= 40 and reader["history"][-1] > reader["history"][-3] > 0
+    assert run.b.peer.status()["readers"][0]["saves_behind"] == 2
+    metrics = (await pages_of(run.a.peer)["/metrics"]({})).body.decode()
+    assert f'reader_behind_saves{{folder="{reader["folder"]}",kind="models",reader="b"}} 2.0' in metrics
+
+
+@on(fast=WORKER, slow=WORKER, t=TRAINER)
+async def test_queue_shows_its_rate_by_worker_and_has_no_checkpoints(start, fast, slow, t):
+    for worker in (fast, slow):
+        folder(worker).mkdir()
+    for number in range(20):
+        for worker in (fast, slow)[: 2 - number % 2]:
+            put(worker, f"{number}.bin")
+        await trio.sleep(5)
+    take(t, "slow/0.bin")
+    await trio.sleep(3)
+    view = await t.peer.cluster()
+    [queue] = view["queues"]
+    assert [(row["node"], row["waiting"]) for row in queue["workers"]] == [("fast", 20), ("slow", 9)]
+    assert [60 * row["items_per_second"] for row in queue["workers"]] == pytest.approx([12, 6], abs=1.5)
+    assert queue["oldest_seconds"] > 90 and view["checkpoints"] == view["readers"] == []
