@@ -374,7 +374,8 @@ async def _send_feed(http: h11.Connection, stream: Stream, feed: Feed, head: boo
 
     await send(h11.Response(status_code=200, headers=[("content-type", "text/event-stream"), *_HEADERS]))
     last, sent_at = b"", trio.current_time()
-    while not head and (now := trio.current_time()) < ends:
+    # A browser may reuse a connection that is about to end. An empty feed would look like a failure.
+    while not head and ((now := trio.current_time()) < ends or not last):
         if (line := await feed.latest()) != last:
             last, sent_at = line, now
             await send(h11.Data(data=b"data: " + line + b"\n\n"))

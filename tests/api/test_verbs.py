@@ -127,11 +127,7 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
     return tuple(usual[parameter] for parameter in required)
 
 
-KEYWORDS = {
-    "wait_for_checkpoint": {"timeout": 0.1},
-    "notify": {"node_id": "alice"},
-    "offload": {"copies": 1, "timeout": 0.1},
-}
+KEYWORDS = {"notify": {"node_id": "alice"}, "offload": {"copies": 1, "timeout": 0.1}}
 
 
 def is_of(value: Any, annotation: Any) -> bool:
@@ -180,9 +176,7 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
         with pytest.raises(UsageError, match="not in a mirror with commits"):
             run()
         return
-    if (
-        name == "wait_for_all"
-    ):  # `tests/node/delivery/test_delivery_into_shared_folder.py` has the successful case.
+    if name in ("wait_for_all", "wait_for_checkpoint"):  # `tests/node/` has the successful cases.
         with pytest.raises(UsageError, match="no rule of `deliver:`"):
             run()
         return

@@ -8,10 +8,11 @@ text, markers and pointers. `content/counted.py` says which files are one checkp
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
-from heapq import nlargest
 from itertools import chain, count
+from operator import attrgetter
 from posixpath import basename, dirname
 from typing import Final
 
@@ -154,12 +155,15 @@ class Checkpoints:
     def _filled(self) -> dict[str, _Window]:
         if self._windows is None:
             self._windows = {}
-            by_kind: dict[str, list[Record]] = {}
-            for record in filter(_is_of_a_run, chain(self._catalog.records(), self._inventory.versions())):
-                by_kind.setdefault(record.kind, []).append(record)
-            for records in by_kind.values():
-                recent = nlargest(2 * _MAX_FILES, records, key=lambda record: record.attrs.modified_ns)
-                for record in sorted(recent, key=lambda record: record.attrs.published_at):
+            by_kind = defaultdict[str, list[Record]](list)
+            for record in chain(self._inventory.versions(), self._catalog.records()):
+                if record.series or record.kind == "models":  # This is quicker than `_is_of_a_run`.
+                    by_kind[record.kind].append(record)
+            for kind, records in by_kind.items():
+                if kind != "models":  # Decoding the times of a data set's 200,000 files would take seconds.
+                    del records[: -2 * _MAX_FILES]
+                records.sort(key=attrgetter("attrs.published_at", "attrs.modified_ns"))
+                for record in filter(_is_of_a_run, dict.fromkeys(records[-2 * _MAX_FILES :])):
                     self._add(self._windows, record, is_first=True)
         return self._windows
 

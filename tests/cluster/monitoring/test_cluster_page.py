@@ -259,7 +259,7 @@ def test_operator_finds_a_file(browser: Browser, cluster: Cluster, tmp_path: Pat
     says(browser, "artifacts", "part-00.bin")
 
     browser.run("byId('text').value = 'part-07 '; byId('filter').dispatchEvent(new Event('input'))")
-    says(browser, "found", "1, ")
+    until(lambda: text(browser, "found") == "1, 7 B", "the search")
     browser.post("/refresh", {})
     assert "part-00" not in says(browser, "artifacts", "part-07.bin")
     says(browser, "hints", "does not use the name rollouts", "Search on other")

@@ -78,6 +78,7 @@ async def test_slow_reader_is_behind_by_the_saves_that_it_has_missed(run: Run) -
     assert f'reader_behind_saves{{folder="{reader["folder"]}",kind="models",reader="b"}} 2.0' in metrics
 
 
+@pytest.mark.release
 @on(fast=WORKER, slow=WORKER, t=TRAINER)
 async def test_queue_shows_its_rate_by_worker_and_has_no_checkpoints(start, fast, slow, t):
     for worker in (fast, slow):
