@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 _PAUSE = 1.0
 _COLOURS = {"good": "green", "moving": "blue", "trouble": "red"}
 _ALL = 10**9
+_MIN_TABLE = 5  # lines
 _ADVICE = "what to do"
 
 Cluster = Mapping[str, Any]
@@ -102,25 +103,25 @@ def sections(seen: Cluster, lines: int = _ALL, width: int = _ALL) -> list[str]:
     Advice is wrapped at `width` columns.
     """
     hosts = short_labels(seen["nodes"])
-    found = [
-        _shortened(text, lines // share, 0)
-        for text, share in (
-            (_checkpoints(seen, hosts), 6),
-            (_readers(seen, hosts), 4),
-            (_queues(seen, hosts), 6),
-        )
-        if text
-    ]
+    found: list[str] = []
+
+    def left() -> int:
+        return lines - sum(part.count("\n") + 2 for part in found)
+
+    for run_table, share in ((_checkpoints, 6), (_readers, 4), (_queues, 5)):
+        if text := run_table(seen, hosts):
+            found.append(_shortened(text, left() // share, 0))
     if problems := _problems(seen, hosts):
-        found.append(_wrapped(problems, width, lines // 3, seen["more_problems"]))
-    found += filter(None, [_kinds(seen["kinds"]), _bucket(seen)])
-    if seen["transfers"]:
-        # Transfers get at most half of the remaining lines; nodes get the rest.
-        room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
-        found.append(_shortened(_transfers(seen["transfers"], hosts), room, seen["more_transfers"]))
+        found.append(_wrapped(problems, width, left() // 3, seen["more_problems"]))
+    # On a small terminal, storage and transfers give way to the nodes.
+    for text in filter(None, [_kinds(seen["kinds"]), _bucket(seen)]):
+        if left() >= text.count("\n") + 2 + 2 * _MIN_TABLE:
+            found.append(text)
+    if seen["transfers"] and left() >= 2 * _MIN_TABLE:
+        found.append(_shortened(_transfers(seen["transfers"], hosts), left() // 2, seen["more_transfers"]))
     folded = long_gone_line(seen["nodes"])
     nodes = _nodes([node for node in seen["nodes"] if not node.get("long_gone")])
-    room = lines - sum(part.count("\n") + 2 for part in found) - 1 - len(folded)
+    room = left() - 1 - len(folded)
     return [*found, "\n".join([_shortened(nodes, room, seen["more_nodes"]), *folded])]
 
 
@@ -176,11 +177,12 @@ def _checkpoints(seen: Cluster, hosts: Mapping[str, str]) -> str:
 
 
 def _readers(seen: Cluster, hosts: Mapping[str, str]) -> str:
-    """Return the table of readers, the last in the run first. Those that are up to date share a row."""
+    """Return the table of readers, the slowest first. Those in the same state share a row."""
     names: dict[tuple[str, ...], list[str]] = {}
     for row in sorted(seen["readers"], key=lambda row: (-row["saves_behind"], -row["seconds_behind"])):
-        names.setdefault((row["kind"], checkpoint_text(row), behind_text(row)), []).append(row["node"])
-    rows = [(_nodes_text(nodes, hosts, 3), *state) for state, nodes in names.items()]
+        state = row["kind"], checkpoint_text(row), behind_text(row)
+        names.setdefault(state, []).append(hosts.get(row["node"], row["node"]))
+    rows = [(names_text(sorted(nodes), 3), *state) for state, nodes in names.items()]
     return _table(("reader", "folder", "shows", "state"), rows)
 
 

@@ -135,3 +135,17 @@ def test_readers_come_first_led_by_the_slowest_and_the_others_share_a_row() -> N
     _, slow, others = sections(seen(node("a")) | {"readers": readers})[0].splitlines()
     assert slow.split(maxsplit=3) == ["slow", "models", "step-6", "3 saves and 30 s behind"]
     assert "27 more" in others and others.endswith("up to date")
+
+
+def test_nodes_stay_in_view_below_a_run() -> None:
+    newest = {"kind": "models", "node": "a", "checkpoint": "step-9", "version": 1, "age_seconds": 3}
+    workers = [{"node": f"n{number}", "waiting": 1, "items_per_second": 1.0} for number in range(30)]
+    cluster = seen(*(node(worker["node"]) for worker in workers), transfers=30) | {
+        "checkpoints": [newest | {"size": MB, "cost_bytes": None}],
+        "readers": [newest | {"saves_behind": number, "seconds_behind": number} for number in range(30)],
+        "queues": [
+            {"kind": "rollouts", "waiting": 30, "oldest_seconds": 5, "inboxes": [], "workers": workers}
+        ],
+    }
+    for lines in (22, 30, 50):
+        assert sum(part.count("\n") + 2 for part in sections(cluster, lines)) <= lines

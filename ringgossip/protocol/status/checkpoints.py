@@ -27,10 +27,12 @@ from ringgossip.content.series import numbering_of, series_of
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
 
 _MAX_CHECKPOINTS: Final = 1000  # of a kind
 _MAX_FILES: Final = 4096  # in those, and in a walk through one save
+_OLD_MILLISECONDS: Final = 600_000
 _TEXT: Final = re.compile(r"\.(jsonl?|ya?ml|toml|txt|md|log|out|err|csv|py|sh|sha256)$|\.tfevents\.")
 _RARE_WEIGHTS: Final = (".msgpack", ".npy", ".pb", ".joblib", ".params", ".pdparams", ".eqx")
 _TRAINING_STATE: Final = re.compile(r"optim|^opt(?![a-z])|sched|scaler|rng|training_args", re.IGNORECASE)
@@ -61,10 +63,16 @@ def path_of(file: Record) -> str:
 
 
 def _order_of(file: Record) -> tuple[int, tuple[int, ...], int]:
-    # A deleted step that is brought back keeps its place. An overwritten `best.pt` is new, even from `cp -p`.
-    keeps_place = numbering_of(file.name).step or file.attrs.preexisting
-    published_at = file.attrs.published_at
-    return position(file)[0] if keeps_place else published_at, numbers(file.name), published_at
+    """Order by the time of saving, so that a deleted step which is brought back keeps its place.
+
+    But an old model that overwrites `best.pt`, by a rollback or `cp -p`, is the newest checkpoint.
+    """
+    saved_at, published_at = position(file)[0], file.attrs.published_at
+    is_old = is_rollback(file) or saved_at < published_at - _OLD_MILLISECONDS
+    is_put_back = (
+        is_old and file.is_overwritten and not (numbering_of(file.name).step or file.attrs.preexisting)
+    )
+    return published_at if is_put_back else saved_at, numbers(file.name), published_at
 
 
 def _is_of_a_run(record: Record) -> bool:
