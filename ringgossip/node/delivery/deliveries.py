@@ -303,13 +303,23 @@ class Deliveries:
         config = self._engine.config
         if "models" in {rule.kind for rule in config.deliver} | {share.kind for share in config.share}:
             found += partial_steps(self._engine.core.query.steps, wall_time(), self._mirrored_path)
-        notes = (
-            f"{one.folder / path} {note}" for one in self._all() for path, note in one.planner.notes.items()
-        )
-        rest = sum(len(one.planner.notes) for one in self._all()) - _MAX_WARNINGS
-        texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
+        texts = self._notes()
         remedy = "see `ringgossip help folder-rules`"
         return found + [problem("delivery_incomplete", text, remedy) for text in texts]
+
+    def _notes(self) -> list[str]:
+        """Return the warnings about delivered paths. A slow reader has the same one for each step."""
+        by_note: dict[tuple[Path, str], list[str]] = {}
+        for destination in self._all():
+            for path, note in destination.planner.notes.items():
+                by_note.setdefault((destination.folder, note), []).append(path)
+        texts = []
+        for (folder, note), paths in islice(by_note.items(), _MAX_WARNINGS):
+            more = f" (and {len(paths) - 1:,} more)" if paths[1:] else ""
+            texts.append(f"{folder / paths[0]}{more} {note}")
+        if rest := sum(map(len, islice(by_note.values(), _MAX_WARNINGS, None))):
+            texts.append(f"{rest} more delivered paths have a warning")
+        return texts
 
     def _fragile_links(self) -> list[Problem]:
         """Return a warning if delivered symlinks lead to the snapshots of a member of our storage group."""
