@@ -52,7 +52,7 @@ def status_command(everything: bool, data: Path | None, as_json: bool) -> int:
     """Show the local peer's health in one line, with what to do about problems, then a summary."""
     with local_client(data) as client:
         status = client.status()
-        if as_json and status["saves"]:  # The readers of a mirror are on other nodes.
+        if as_json and status["saves"] and "readers" in status:  # The readers of a mirror are on other nodes.
             cluster = client.cluster(timeout=1.0)
             status |= {key: cluster[key] for key in ("checkpoints", "readers")}
     emit(status, as_json, lambda: _text(status, everything))

@@ -170,7 +170,7 @@ def _checkpoints(seen: Cluster, hosts: Mapping[str, str]) -> str:
             _bytes(row["size"]),
             _bytes(row["cost_bytes"]),
         )
-        for row in seen["checkpoints"]
+        for row in seen.get("checkpoints", ())
     ]
     head = ("folder", "from", "newest checkpoint", "age", "size", "cost")
     return _table(head, rows, right=head[3:])
@@ -179,7 +179,9 @@ def _checkpoints(seen: Cluster, hosts: Mapping[str, str]) -> str:
 def _readers(seen: Cluster, hosts: Mapping[str, str]) -> str:
     """Return the table of readers, the slowest first. Those in the same state share a row."""
     names: dict[tuple[str, ...], list[str]] = {}
-    for row in sorted(seen["readers"], key=lambda row: (-row["saves_behind"], -row["seconds_behind"])):
+    for row in sorted(
+        seen.get("readers", ()), key=lambda row: (-row["saves_behind"], -row["seconds_behind"])
+    ):
         state = row["kind"], checkpoint_text(row), behind_text(row)
         names.setdefault(state, []).append(hosts.get(row["node"], row["node"]))
     rows = [(names_text(sorted(nodes), 3), *state) for state, nodes in names.items()]
@@ -190,7 +192,7 @@ def _queues(seen: Cluster, hosts: Mapping[str, str]) -> str:
     """Return the table of queues, and below them their workers, the slowest first."""
     rows: list[tuple[object, ...]] = []
     workers: list[tuple[object, ...]] = []
-    for queue in seen["queues"]:
+    for queue in seen.get("queues", ()):
         rate = sum(worker["items_per_second"] for worker in queue["workers"])
         inboxes = _nodes_text(queue["inboxes"], hosts, 2) or "none"
         rows.append(

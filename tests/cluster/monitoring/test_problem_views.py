@@ -105,7 +105,8 @@ def test_text_views_show_deliveries_lifetimes_and_sidecars(
 
     node.client.pin("models/a/best.bin")
     shown = run.text("top", node)
-    assert all(word in shown for word in ((tmp_path / "bucket").as_uri(), "delivered", "pins", "expire"))
+    assert all(word in shown for word in ((tmp_path / "bucket").as_uri(), "delivered", "pins", "pinned"))
+    assert "next in" not in shown  # The pin has emptied that column.
     assert any(line.startswith("delivered ") for line in run.text("status", node).splitlines())
     listing = run.text("artifacts", node)
     assert "best.bin.sidecars" not in listing and "sidecars" in listing
