@@ -61,7 +61,7 @@ class CommitOracle(Oracle):
     def judge(self) -> Iterator[Finding]:
         trainer, *readers = self._machines
         states = self._history.commits[self._history.last_returned if trainer.peer else 0 :]
-        for reader in (reader for reader in readers if reader.peer):
+        for reader in (reader for reader in readers if reader.peer and reader.settings.get("deliver")):
             shown = state_of(reader.inbox / "models")
             # By the manual, a deletion needs `expire` if the peer has missed it, or was lost too early.
             listed = {artifact.name for artifact in reader.peer.artifacts()}

@@ -141,14 +141,18 @@ async def test_drain_fails_for_all_but_a_grown_tail(start, a, b):
 
 @pytest.mark.slow
 @on(a=TRAINER | SLOW, b=PLAYER)
-async def test_slow_link_gets_whole_commits_from_two_copies(start, a, b):
-    states, arrived = [{}], set()
+async def test_slow_link_gets_whole_commits_from_three_copies(start, a, b):
+    """One commit is under way, one is signed, and the latest waits."""
+    states, arrived, counts, has_waited = [{}], set(), [], False
     for _ in range(15):
         await commit(a, "w", "o", size=400_000, rest=2)
         states.append(shown(a))
         arrived.add(states.index(shown(b)))
-        assert len(copies(a)) <= 6  # One that has just arrived goes within seconds.
-    assert a.peer.status()["saves"][0]["waiting"]
+        counts.append(len(copies(a)) // 2)
+        has_waited |= bool(a.peer.status()["saves"][0]["waiting"])
+    assert max(counts) <= 4  # One that has just arrived goes within seconds.
+    assert max(map(min, counts, counts[1:], counts[2:])) <= 3, counts
+    assert has_waited
     await a.stop()
     await start(a)
     await trio.sleep(60)
