@@ -4,6 +4,7 @@ While the trainer lives, that is its last commit that returned, or a later one. 
 and deleted at random, because nothing may depend on their names or their timing.
 """
 
+import re
 from collections.abc import Iterator
 from random import Random
 
@@ -66,11 +67,25 @@ class CommitOracle(Oracle):
             # By the manual, a deletion needs `expire` if the peer has missed it, or was lost too early.
             listed = {artifact.name for artifact in reader.peer.artifacts()}
             stay = listed & self._history.unnoticed if trainer.peer else listed
-            if not any(_is_state(shown, state, self._history.commits, stay) for state in states):
+            passed = set() if trainer.peer else _passed_steps(shown, self._history.commits)
+            if not any(_is_state(shown, state, self._history.commits, stay, passed) for state in states):
                 yield Finding("not a committed state", reader.name, "", f"{shown} is none of {states}")
 
 
-def _is_state(shown: dict, state: dict, commits: list[dict], stay: set[str]) -> bool:
+def _passed_steps(shown: dict, commits: list[dict]) -> set[str]:
+    """Return the files of the deleted steps that a reader may drop for a later one, ahead of their commit."""
+
+    def step(name: str) -> int:
+        return int(found[1]) if (found := re.match(r"(?:step-|epoch_)(\d+)", name)) else -1
+
+    newest = max(map(step, shown), default=-1)
+    staying = {name.partition("/")[0] for name in (*shown, *commits[-1])}
+    older = (name for state in commits for name in state if 0 <= step(name) < newest)
+    return {name for name in older if name.partition("/")[0] not in staying}
+
+
+def _is_state(shown: dict, state: dict, commits: list[dict], stay: set[str], passed: set[str]) -> bool:
     earlier = commits[: next(at for at, other in enumerate(commits) if other is state)]
     deleted = {file for other in earlier for file in other.items() if file[0] in stay}
-    return state.items() <= shown.items() and shown.items() - state.items() <= deleted
+    missing = {name for name, _ in state.items() - shown.items()}
+    return missing <= passed and shown.items() - state.items() <= deleted
