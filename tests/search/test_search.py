@@ -57,7 +57,7 @@ def test_stored_story_passes(name: str) -> None:
         if not (findings and all(finding.is_guess for finding in findings)):
             break
     assert findings == []
-    assert any(one.endswith("vouched") or one.startswith("read") for one in reached)
+    assert any(one.endswith(("vouched", "committed")) or one.startswith("read") for one in reached)
 
 
 @pytest.mark.parametrize("known", [*map(expected_to_fail, KNOWN)])

@@ -188,10 +188,10 @@ class FolderVersions:
 
         This applies only to saves that a program has declared with `commit`. It commits `step-5.pt` with
         `best.pt`, and later deletes `best.pt`. Another commit has a new `best.pt`, but is lost with its
-        author. `step-5.pt` must not wait for that unrelated file.
+        author. `step-5.pt` must not wait for that unrelated file, nor must a tombstone that names `best.pt`.
         """
         newest = self._query.record(self._template._replace(name=partner))
-        if newest is None or record.withdrawn or not is_committed(record):
+        if newest is None or not is_committed(newest if record.withdrawn else record):
             return False
         ended_at = newest.attrs.since  # the sequence of the name's last withdrawal or expiry, or 0
         has_returned = ended_at > 0 and newest.sequence == ended_at + 1
