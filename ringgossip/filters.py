@@ -15,6 +15,8 @@ from fnmatch import fnmatchcase, translate
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
+from ringgossip._base.remainder_names import source_name
+
 Value = str | int | float | bool
 Conditions = tuple[tuple[str, Value], ...]  # metadata that must be equal, as sorted (key, value) pairs
 Globs = str | tuple[str, ...]  # a `match:`: one pattern, or several of which any may fit
@@ -72,6 +74,7 @@ class Filter(NamedTuple):
 
     def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
         """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
+        name = source_name(name) if kind == "games" else name
         if kind != self.kind or is_excluded(name, self.exclude):
             return False
         looks_inside = self.delivers and kind == "models" and name.endswith("/")

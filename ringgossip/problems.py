@@ -103,7 +103,6 @@ CODES: Final = {
     "keep_reached": NOTE,
     "growing_files_kept": NOTE,
     "name_not_started": NOTE,
-    "games_hidden": NOTE,
     "disk_busy": NOTE,
     "not_followed": NOTE,
     "copied_whole": NOTE,

@@ -53,6 +53,35 @@ def dropped_columns(
     return []
 
 
+def lacking_games(database: sqlite3.Connection, heir: Path) -> tuple[int, int] | None:
+    """Put the ids of the games that a newer file lacks into `temp.plan`; count those, and all.
+
+    Columns that it has dropped are ignored, and so is the state of a game that was in progress. Returns None
+    if the schema does not identify games.
+    """
+    run = database.execute
+    shape = read_shape(database, "games")
+    if isinstance(shape, str):
+        return None
+    link = quoted(shape.root.link)
+    run("CREATE TEMP TABLE unmatched(source_id UNIQUE)")
+    run("CREATE TEMP TABLE plan(source_id UNIQUE)")
+    total = run(f"INSERT OR IGNORE INTO temp.unmatched SELECT {link} FROM main.games").rowcount
+    index_rows(database, "main", shape)
+    with _attached(database, heir) as theirs:
+        if theirs is not None:
+            _match(database, shape, theirs, is_newer=True, compare=True, dropped=[])
+        has_status = any(same(column.name, "game_status") for column in shape.root.columns)
+        if theirs is not None and has_status and moves_of(shape) is None:
+            run(
+                f"DELETE FROM temp.unmatched WHERE source_id IN (SELECT {link} FROM main.games "
+                f"WHERE lower(game_status) NOT IN {tuple(sorted(FINISHED))}) "
+                f"AND source_id IN (SELECT {quoted(theirs.root.link)} FROM other.games)"
+            )
+    run("DELETE FROM temp.plan")
+    return run("INSERT INTO temp.plan SELECT source_id FROM temp.unmatched").rowcount, total
+
+
 def _missing_game(
     path: Path,
     others: Sequence[OtherVersion],

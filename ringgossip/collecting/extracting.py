@@ -11,7 +11,7 @@ The earlier version is open as `main`, the later one as `later`, and the new fil
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,6 +24,7 @@ from ringgossip.content.kinds.games import uri_of
 from ringgossip.errors import OperationFailed
 
 _MAX_ROW_BYTES: Final = 2**31 - 1
+_MAX_SHARED_ROWS: Final = 1000  # A table with no more, and without games, is taken for settings.
 _ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
 _SCHEMA_VERSION: Final = "schema_metadata"  # Programs, and the collector, read this table before any game.
 
@@ -94,6 +95,35 @@ def write_extract(database: sqlite3.Connection, target: Path, *, max_bytes: int,
     return lacking
 
 
+def write_games(database: sqlite3.Connection, target: Path, *, room: int) -> None:
+    """Write a database for programs with the games in `temp.plan`, and with the indices and views.
+
+    Of the tables that belong to no game, it gets the small ones whole, and the lacking rows of the others.
+    """
+    shape = read_shape(database, "games")
+    assert not isinstance(shape, str)
+    by_name = _read_tables(database, "main")
+    successors = _read_tables(database, "later")
+    parts = {_folded(part.name): part for part in shape.tables()}
+    for name, table in by_name.items():
+        if name in parts:
+            _create_selection(database, table)
+            _select(database, table, shape.rows(parts[name], "main"), "theirs")
+        else:
+            is_small = _count(database, f"main.{quoted(table.name)}") <= _MAX_SHARED_ROWS
+            _select_lacking(database, table, None if is_small else successors.get(name))
+    tables = list(by_name.values())
+    _create(database, tables, target)
+    _copy(database, tables, target, room)
+    query = "SELECT sql FROM main.sqlite_master WHERE type IN ('index', 'view') AND sql IS NOT NULL"
+    with closing(connect(f"{uri_of(target)}?mode=rw", _MAX_ROW_BYTES)) as remainder:
+        _skip_journal(remainder, "main")
+        for (definition,) in database.execute(query).fetchall():
+            with suppress(sqlite3.OperationalError):  # It may need a program's own function.
+                remainder.execute(definition)
+    _verify(database, tables, target)
+
+
 def require_small(size: int, max_bytes: int) -> None:
     """Raise `Unextractable` if an extract of this size would save too little."""
     if size > max_bytes:
@@ -129,10 +159,14 @@ def _rowid(database: sqlite3.Connection, schema: str, table: str) -> str:
 # --- selecting rows -------------------------------------------------------------------------------
 
 
-def _select_lacking(database: sqlite3.Connection, table: _Table, successor: _Table | None) -> None:
-    """Select the rows that have no equal row of their own in the later version."""
+def _create_selection(database: sqlite3.Connection, table: _Table) -> None:
     parts = ", ".join(f"part{index}" for index in range(len(table.address)))
     database.execute(f"CREATE TABLE {table.selection}({parts}, PRIMARY KEY({parts})) WITHOUT ROWID")
+
+
+def _select_lacking(database: sqlite3.Connection, table: _Table, successor: _Table | None) -> None:
+    """Select the rows that have no equal row of their own in the later version."""
+    _create_selection(database, table)
     rows = f"main.{quoted(table.name)} AS old"
     if successor is None or not _has_columns(successor, table.columns):
         _select(database, table, rows)

@@ -26,7 +26,7 @@ def write_line_extract(
     with closing(sqlite3.connect(target)) as extract:
         extract.execute("PRAGMA journal_mode = OFF")
         extract.execute("CREATE TABLE lines(number INTEGER PRIMARY KEY, line TEXT)")
-        for number, line in _lacking_lines(extract, _lines(earlier, stop), _lines(later, stop)):
+        for number, line in lacking_lines(extract, lines_of(earlier, stop), lines_of(later, stop)):
             lacking += 1
             size += len(line)
             require_small(size, max_bytes)
@@ -42,9 +42,10 @@ def write_line_extract(
     return lacking
 
 
-def _lacking_lines(
+def lacking_lines(
     database: sqlite3.Connection, earlier: Iterator[bytes], later: Iterator[bytes]
 ) -> Iterator[tuple[int, bytes]]:
+    """Yield the unpaired lines with their numbers. The hashes of `later` stay in `temp.unpaired`."""
     database.execute("CREATE TEMP TABLE unpaired(hash PRIMARY KEY, copies) WITHOUT ROWID")
     add = "INSERT INTO unpaired VALUES(?, 1) ON CONFLICT(hash) DO UPDATE SET copies = copies + 1"
     take = "UPDATE unpaired SET copies = copies - 1 WHERE hash = ? AND copies > 0"
@@ -59,7 +60,8 @@ def _key(line: bytes) -> tuple[bytes]:
     return (hash_bytes(line)[:16],)
 
 
-def _lines(file: BinaryIO, stop: Callable[[], bool]) -> Iterator[bytes]:
+def lines_of(file: BinaryIO, stop: Callable[[], bool]) -> Iterator[bytes]:
+    """Yield the lines of a file, until `stop` returns True."""
     for line in iter(partial(file.readline, _MAX_LINE_BYTES), b""):
         if stop():
             raise OperationFailed("the peer is stopping")

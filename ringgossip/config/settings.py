@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip._base.folder_markers import marked_folder
+from ringgossip._base.remainder_names import source_name
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.model import block, key, leaves, list_of, map_of, section
 from ringgossip.config.proxy import Proxy
@@ -297,9 +298,7 @@ class DeliverRule:
         "globs of names, and of files in folders, that this rule leaves out",
         default=(),
     )
-    second_paths: bool = key(
-        SWITCH, "keep the games of a replaced machine beside its successor's", default=True
-    )
+    second_paths: bool = key(SWITCH, "has no effect", default=True)
 
     @property
     def dedupes_games(self) -> bool:
@@ -310,11 +309,6 @@ class DeliverRule:
     def keeps_until_taken(self) -> bool:
         """Whether this is an inbox that gets and keeps the files that a rotation ends."""
         return self.once and not self.replace
-
-    @property
-    def makes_second_paths(self) -> bool:
-        """Whether a replaced machine's games get a path of their own. An inbox has given its files away."""
-        return self.second_paths and not self.once
 
     @property
     def links(self) -> bool:
@@ -337,6 +331,7 @@ class DeliverRule:
             if self.once:
                 return False  # An inbox's program may take a folder for a finished item.
             name = folder
+        name = source_name(name) if kind == "games" else name
         return kind == self.kind and fits(name, self.match) and not is_excluded(name, self.exclude)
 
     def excludes(self, kind: str, name: str) -> bool:

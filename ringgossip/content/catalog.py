@@ -62,6 +62,7 @@ from ringgossip.content.record import (
 from ringgossip.content.roots import RootIndex
 from ringgossip.content.sets import JOINED, JSONL_GAMES, NDJSON_GAMES, Sets, folders_of, kind_of
 from ringgossip.content.steps import Steps
+from ringgossip.content.successions import Successions, decision_in
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import allows, allows_kind
 from ringgossip.kinds import KINDS
@@ -142,7 +143,8 @@ class Catalog:
         self._roots: dict[str, RootIndex] = {}  # only for kinds that `with_root` was called with
         self.cutoffs = Cutoffs(self._may_end)
         self.steps = Steps(self)
-        self._certificates = certificates = Certificates(cluster, sets, self.steps.forget)
+        self.successions = Successions(self._is_retired, self.with_key_hash)
+        self._certificates = certificates = Certificates(cluster, sets, self._on_certificate_added)
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
         # Only for origins at their limit: a heap of the inverted key hashes of their records.
         self._full: dict[str, list[bytes]] = {}
@@ -162,6 +164,13 @@ class Catalog:
         self.revocation = certificates.revocation
         self.retired = certificates.retired
         self.retired_certificates = certificates.retired_certificates
+
+    def _on_certificate_added(self) -> None:
+        self.steps.forget()
+        self.successions.forget()
+
+    def _is_retired(self, record: Record) -> bool:
+        return self.unlisted(record) in (Unlisted.RETIRED, Unlisted.NOT_PERMITTED)
 
     def is_enrolled(self, peer: PeerId) -> bool:
         """Return whether a node is known, and has not joined with a token."""
@@ -481,7 +490,7 @@ class Catalog:
     def archive_entry(self, record: Record) -> ArchiveEntry | None:
         """Return what to store in order to archive a record; None if it must stay in memory.
 
-        Cutoffs and receipts stay, because they decide about other records. So do the records that only a
+        Cutoffs, receipts and decisions stay, because they affect other records. So do those that only a
         cutoff ends, because its carrier's next version or retirement lists them again.
         """
         key_hash, code = record.key.hash, self.unlisted(record)
@@ -492,6 +501,8 @@ class Catalog:
             return None
         attrs = record.attrs
         if attrs.cutoff or attrs.receipts or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
+            return None
+        if decision_in(record) is not None:
             return None
         if record.withdrawn:
             reason = ArchiveReason.COUNTED_OUT if attrs.expired else ArchiveReason.WITHDRAWN
@@ -645,6 +656,7 @@ class Catalog:
         kind, name = changed.kind, changed.name
         self.cutoffs.replace(old, new)
         self.steps.replace(old, new)
+        self.successions.replace(old, new)
         if kind in self._roots:
             self._roots[kind].replace(old, new)
         held = self._names[kind].get(name, {})

@@ -8,8 +8,10 @@ and does not end in `.db`. `protocol/replicas/deleted_games/extraction.py` decid
 import re
 from typing import Final, NamedTuple
 
+from ringgossip._base.remainder_names import source_name
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.successions import decision_in
 
 SOURCE_ORIGIN: Final = "deleted_from"  # the metadata key that names the predecessor's author
 _SUFFIX: Final = ".deleted"
@@ -39,7 +41,10 @@ def is_extract(key: ArtifactKey) -> bool:
 
 
 def extracted_from(record: Record) -> ExtractedFrom | None:
-    """Return the source that an extract's author states; None for any other record."""
+    """Return the source that the author of an extract or a remainder states; None for any other record."""
+    if decision := decision_in(record):
+        source = ArtifactKey(record.kind, decision.origin, source_name(record.name))
+        return ExtractedFrom(source, decision.sequence)
     parts = _NAME.fullmatch(record.name) if is_extract(record.key) else None
     if parts is None:
         return None

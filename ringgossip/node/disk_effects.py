@@ -78,6 +78,8 @@ class DiskHost(Protocol):
 
     def next(self, call: Callable[[], None]) -> None: ...
 
+    before_new_file: Callable[[Record, Callable[[], None]], None]
+
 
 def explain(error: Exception) -> str:
     """Describe an error in one line; use the exception's type name if it has no message."""
@@ -403,6 +405,13 @@ class DiskEffects:
 
     def finalise(self, effect: Finalise) -> None:
         """Make a completely downloaded version visible."""
+        earlier = self._host.core.query.visible(effect.record.key) if effect.keep_predecessor else None
+        if earlier is not None and earlier.attrs.began_at != effect.record.attrs.began_at:
+            self._host.before_new_file(earlier, lambda: self._finalise(effect))
+        else:
+            self._finalise(effect)
+
+    def _finalise(self, effect: Finalise) -> None:
         record = effect.record
         self._partials.pop(record.root, None)
 

@@ -3,12 +3,12 @@
 import math
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple, TypeVar
 
 import trio
 
@@ -26,11 +26,13 @@ from ringgossip.node.polling import next_tick
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.protocol.replicas.deleted_games.extraction import ExtractJob
 from ringgossip.storage.files.disk import free_bytes, only
-from ringgossip.storage.store import MIN_FREE_BYTES
+from ringgossip.storage.store import MIN_FREE_BYTES, Store
 
 INTERVAL: Final = 5.0
 _ROUNDS_PER_SWEEP: Final = 12
 _MAX_ATTEMPTS: Final = 3  # A new version may take the successor's path just as we open it.
+
+_T = TypeVar("_T")
 
 
 class _Changed(OperationFailed):
@@ -49,6 +51,37 @@ class _OpenDatabase(NamedTuple):
     def require(self, found: os.stat_result) -> None:
         if not Signature.of(found).same_file(self.verified):
             raise _Changed(self.record)
+
+
+@contextmanager
+def watched(store: Store, record: Record) -> Iterator[_OpenDatabase]:
+    """Keep a version's file open, and check at the end that no program has written to it."""
+    path = store.path_of(record)
+    verified = store.signature_of(record)
+    if path is None or verified is None:
+        raise _Changed(record)
+    with path.open("rb") as opened:
+        file = _OpenDatabase(record, path, verified, opened)
+        try:
+            yield file
+        finally:
+            file.require(os.fstat(opened.fileno()))  # A change also explains any error of SQLite.
+
+
+async def read_verified(
+    engine: Engine, records: Sequence[Record], read: Callable[[], _T], attempts: int = _MAX_ATTEMPTS
+) -> _T:
+    """Verify our copies, and call a blocking function that has them `watched`; again if one changes."""
+    for record in records:
+        if not await engine.copies.verify(record, math.inf):
+            raise _Changed(record)
+    try:
+        return await engine.pools.copiers.call(read)
+    except _Changed:
+        if attempts == 1:
+            raise
+    await trio.sleep(1.0)
+    return await read_verified(engine, records, read, attempts - 1)
 
 
 class Extractor:
@@ -100,24 +133,16 @@ class Extractor:
         with suppress(OSError):
             await self._engine.pools.chores.call(target.unlink)
 
-    async def _write(self, job: ExtractJob, target: Path, attempts: int = _MAX_ATTEMPTS) -> int:
-        for record in (job.predecessor, job.successor):
-            if not await self._engine.copies.verify(record, math.inf):
-                raise _Changed(record)
-        try:
-            return await self._engine.pools.copiers.call(partial(self._compare, job, target))
-        except _Changed:
-            if attempts == 1:
-                raise
-        await trio.sleep(1.0)
-        return await self._write(job, target, attempts - 1)
+    async def _write(self, job: ExtractJob, target: Path) -> int:
+        records = job.predecessor, job.successor
+        return await read_verified(self._engine, records, partial(self._compare, job, target))
 
     def _compare(self, job: ExtractJob, target: Path) -> int:
         """Write the extract; raise `_Changed` unless both files kept their verified bytes. Blocks."""
         target.unlink(missing_ok=True)
         room = free_bytes(self._store.data) // 2  # It may use the reserve, because it frees more.
         stop = self._engine.copies.stop.is_set
-        with self._watched(job.predecessor) as earlier, self._watched(job.successor) as later:
+        with watched(self._store, job.predecessor) as earlier, watched(self._store, job.successor) as later:
             if job.predecessor.is_jsonl:
                 return write_line_extract(
                     earlier.opened, later.opened, target, max_bytes=job.max_bytes, room=room, stop=stop
@@ -126,20 +151,6 @@ class Extractor:
                 for file in (earlier, later):
                     file.require(file.path.stat())  # So SQLite has opened the files that we watch.
                 return write_extract(database, target, max_bytes=job.max_bytes, room=room)
-
-    @contextmanager
-    def _watched(self, record: Record) -> Iterator[_OpenDatabase]:
-        """Keep a version's file open, and check at the end that no program has written to it."""
-        path = self._store.path_of(record)
-        verified = self._store.signature_of(record)
-        if path is None or verified is None:
-            raise _Changed(record)
-        with path.open("rb") as opened:
-            file = _OpenDatabase(record, path, verified, opened)
-            try:
-                yield file
-            finally:
-                file.require(os.fstat(opened.fileno()))  # A change also explains any error of SQLite.
 
     async def _publish(self, predecessor: Record, file: Path) -> Record:
         metadata = {SOURCE_ORIGIN: predecessor.origin}

@@ -172,7 +172,8 @@ async def _opened(
                 )
             boot = await trio.to_thread.run_sync(boot_of, store)
             engine = Engine(settings, credentials, store, ports, mailbox, pools, boot, embedded, web)
-            publisher, deliveries = Publisher(engine), Deliveries(engine)
+            publisher = Publisher(engine)
+            deliveries = Deliveries(engine, publisher)
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
             await trio.to_thread.run_sync(shares.dropped.load)
             peer = Peer(engine, publisher, shares, deliveries, collector, volume, private)
@@ -215,7 +216,6 @@ async def _opened(
                     ("publishing changed last copies", StandIns(engine, publisher).run),
                     ("freeing snapshots", peer.monitor.overlays.run),
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
-                    ("comparing the games of gone nodes", peer.monitor.continued_games.run),
                     ("counting absences", peer.monitor.gone.run),
                     ("watching for stalled folders", peer.monitor.stalled_folders.run),
                     ("the status report", peer.monitor.run),

@@ -22,6 +22,7 @@ from ringgossip._base.paths import exists
 from ringgossip._base.text import names_text, quoted
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config import ShareFolder
+from ringgossip.content.manifest import root_hash
 from ringgossip.content.names import require_artifact_name
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
@@ -29,6 +30,7 @@ from ringgossip.content.saves import SavedFile
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
+from ringgossip.content.successions import DECISION
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
@@ -220,6 +222,18 @@ class Publisher:
             raise OperationFailed(f"{key.text} was not withdrawn: {answer.reason}")
         return answer.record
 
+    async def state(self, kind: str, name: str, metadata: Mapping[str, Scalar]) -> None:
+        """Sign a tombstone that only carries metadata. Raises `OperationFailed`."""
+        core, chunk_size = self._engine.core, KINDS[kind].chunk_size
+        content = 0, chunk_size, root_hash(0, chunk_size, b""), metadata
+
+        def question(ticket: int, now: float) -> list[Effect]:
+            return core.publish(Draft(ticket, kind, name, *content, withdrawn=True), now)
+
+        [answer] = await self._ask([(question, None)], math.inf)
+        if isinstance(answer, PublishRefused):
+            raise OperationFailed(f"{kind} {name} was not signed: {answer.reason}")
+
     async def pin(self, key: ArtifactKey, pinned: bool, deadline: float) -> Record:
         """Set or clear a pin, and return the artifact's newest record once the pin is on disk."""
         if pinned:
@@ -332,7 +346,8 @@ class Publisher:
         if what.prepared is not None:
             return what.prepared
         if what.is_temporary:
-            return store.take_over(kind, what.source, name, what.metadata)
+            node = self._engine.core.name if DECISION in what.metadata else ""
+            return store.take_over(kind, what.source, name, what.metadata, node)
         before = store.source_of(kind, name)
         if (
             before is not None

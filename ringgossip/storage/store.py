@@ -50,7 +50,7 @@ from ringgossip.storage.files.disk import (
 )
 from ringgossip.storage.files.openers import is_on_volume
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
-from ringgossip.storage.files.stored_files import StoredFileKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.recently_hashed import is_fresh, read_base, read_fresh
 from ringgossip.storage.holdings.table import is_database
@@ -907,6 +907,29 @@ class Store:
         target = self._holdings.links.target(record.key)
         self._receiving.note_hashed(record)  # A new hard link changes the ctime.
         return target
+
+    def name_as_kept(self, record: Record) -> None:
+        """Give a replica the second name that it will have as a predecessor. Raises `OSError`."""
+        with self._holdings.renaming:
+            stored = self._holdings.table.version(record)
+            if stored is not None and stored.kind is StoredFileKind.REPLICA and not self.kept_path(record):
+                was_untouched = stored.has_own_ctime()
+                os.link(stored.path, self._kept_name(record, stored))
+                if was_untouched:
+                    stored.note_own_ctime()
+
+    def kept_path(self, record: Record) -> Path | None:
+        """Return a path of a version that no later one takes, if it has one."""
+        stored = self._holdings.table.version(record)
+        if stored is None or stored.own is not None:
+            return None
+        path = stored.path if stored.kind is StoredFileKind.KEPT else self._kept_name(record, stored)
+        self.disclose(record.key)
+        return path if is_file(path) and path.stat().st_ino == stored.signature.inode else None
+
+    def _kept_name(self, record: Record, stored: StoredFile) -> Path:
+        sequence = max(held.sequence for held in (record, *stored.records) if held.key == record.key)
+        return self._layout.replica_path(*record.key, kept=sequence)
 
     def is_linked(self, key: ArtifactKey) -> bool:
         """Return whether a `link_target` still leads to a file, as during a repair. Never blocks."""

@@ -19,6 +19,7 @@ class FolderInterface(Protocol):
     dirty: DirtySlots
     began: dict[str, float]
     notes: dict[str, str]
+    users: dict[str, Record]
     may_have_older: dict[Slot, None]
 
     def slot_of(self, key: ArtifactKey) -> Slot | None: ...

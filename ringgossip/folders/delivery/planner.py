@@ -14,6 +14,8 @@ Normally the slot gets the latest version of any author that can still be fetche
     pointers.py   `latest.txt` waits for the model that it names, which then stays
     renames.py    the old path of a renamed file stays until the new one is delivered
     collisions.py two workers' files of one name get a path each
+    replaced.py   a lost machine's games keep their path, and a new file of that name gets another
+    twins.py      a file that a worker publishes again under a new name is delivered once
     order.py      `_SUCCESS` waits for the parts that were finished before it
     inbox.py      `step-5.pt` arrives and stays, although its trainer has deleted it
 
@@ -24,6 +26,7 @@ program takes the files away. In a folder that this node also mirrors, the file'
 import json
 import math
 from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
@@ -41,9 +44,11 @@ from ringgossip.folders.delivery.links import link_would_run_ahead, may_link, st
 from ringgossip.folders.delivery.order import DeliveryOrder
 from ringgossip.folders.delivery.pointers import PointerDeliveries
 from ringgossip.folders.delivery.renames import Renames
+from ringgossip.folders.delivery.replaced import ReplacedFiles
 from ringgossip.folders.delivery.saves import SaveDeliveries, Swap
 from ringgossip.folders.delivery.scored_folders import ListingOf, ScoredFolders
 from ringgossip.folders.delivery.sidecars import SidecarDeliveries
+from ringgossip.folders.delivery.twins import Twins
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, DeliveredPath, Entries
 from ringgossip.protocol.catalog.pointer_rules import first_usable
@@ -62,6 +67,7 @@ class PutVersion(NamedTuple):
     link: bool  # a symlink to the replica, instead of a copy
     not_before: float  # Until then, its sidecars may still arrive.
     swap: Swap  # the files of its save to deliver in the same batch
+    is_final: bool = False  # A link must not follow the artifact's next version.
 
 
 def identity(rule: DeliverRule) -> str:
@@ -93,6 +99,8 @@ class Planner:
         self._listing_of = listing_of
         self._scored = ScoredFolders(query, listing_of, self.entry)
         self._collisions = Collisions(query, self.entry)
+        self._twins = Twins(query, self.entry)
+        self.replaced = ReplacedFiles(self)
         self.rules: Sequence[DeliverRule] = ()
         self.shared_kinds: Container[str] = ()  # those that this node publishes from this very folder
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
@@ -144,11 +152,17 @@ class Planner:
         return None if rule is None else self.slot_under(rule, key)
 
     def slot_under(self, rule: DeliverRule, key: ArtifactKey) -> Slot:
-        """Return the slot that a rule gives to an artifact.
+        """Return the slot that a rule gives to an artifact."""
+        return self._twins.slot_of(key, partial(self._own_slot, rule))
+
+    def _own_slot(self, rule: DeliverRule, key: ArtifactKey) -> Slot:
+        """Like `slot_under`, as if the artifact had no twin.
 
         A trainer with `--by-node`, for its rollouts, is restored, and delivers to the folder that it mirrors.
         Its own model must return to where its program wrote it, not to a subfolder.
         """
+        if key.kind == "games":
+            return self.replaced.slot_of(rule, key)
         slot = Slot.of(key, rule.by_node)
         if rule.separates_workers:
             return self._collisions.slot_of(slot, key.origin, is_shared=key.kind in self.shared_kinds)
@@ -162,8 +176,10 @@ class Planner:
         rule = self.rule_for(slot)
         if rule is None:
             return False
-        if not rule.separates_workers:
-            return bool(slot.origin) == rule.is_by_node
+        if not rule.separates_workers and not slot.origin:
+            return not rule.is_by_node
+        if not rule.separates_workers and slot.kind != "games":
+            return rule.is_by_node and self.slot_under(rule, slot.key).origin == slot.origin
         if slot.origin:
             return self.slot_under(rule, slot.key) == slot
         slots = self._slots_of_name(slot)
@@ -244,8 +260,8 @@ class Planner:
         return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))
 
     def is_withheld(self, slot: Slot, now: float) -> bool:
-        """Return whether a slot will stay empty, because other files of its checkpoint cannot be fetched."""
-        return self._saves.is_withheld(slot, now)
+        """Return whether a slot will stay empty, as when other files of its checkpoint cannot be fetched."""
+        return self._saves.is_withheld(slot, now) or self.replaced.is_skipped(slot)
 
     def is_there(self, target: Target) -> bool:
         """Return whether a pointer to this target may be delivered here."""
@@ -271,6 +287,12 @@ class Planner:
         record = self.query.visible(key) if self.dirty.has_backlog() else None
         if slot is not None and record is not None and not self.query.is_unlisted(key):
             self.dirty.favour(slot, record.attrs.saved_at)
+        if key.kind == "games":
+            for leftover in self.replaced.leftovers(key):
+                self.schedule(leftover)
+            for twin in self._twins.of(key) if key.origin == self.query.name else ():
+                for leftover in self.replaced.leftovers(twin.key):
+                    self.schedule(leftover)
         if slot is not None:
             return
         self._renames.note_if_excluded(key)
@@ -321,6 +343,9 @@ class Planner:
         living = {author: self.query.is_living(author, now) for author in authors}
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
+        self.replaced.schedule_waiting()
+        for key in self._twins.take_returned():
+            self.mark_artifact(key)
         self._saves.check_all(now)
         self._order.check_all(now)
         self.may_have_older |= dict.fromkeys(self._saves.take_searches(now))
@@ -336,14 +361,15 @@ class Planner:
     def begin(self, slot: Slot) -> DeliverRule | None:
         """Take a dirty slot, and forget the results of its last check. Return its rule.
 
-        Return None unless the slot `is_in_use`.
+        Return None unless the slot `is_in_use`, or has a leftover.
         """
         del self.dirty[slot]
         self.held.discard(slot)
         self._contested.pop(slot, None)
         self.prefixes.pop(slot, None)
         self.notes.pop(slot.path, None)
-        if self.is_in_use(slot):
+        entry = self.entry(slot)
+        if self.is_in_use(slot) or (slot.origin and entry and self.replaced.is_leftover(slot.path, entry)):
             return self.rule_for(slot)
         for other in self._slots_of_name(slot):
             self.mark(other)
@@ -391,6 +417,15 @@ class Planner:
             bundle = self.query.sidecars(missed[0])[1]
             return PutVersion(missed[0], bundle, link=False, not_before=now, swap=missed[1])
         chosen = missed or self._choose(slot, rule, entry, now)
+        if slot.kind == "games":
+            chosen = self.replaced.amend(slot, entry, chosen)
+        if (
+            isinstance(chosen, Record)
+            and entry is None
+            and slot.origin
+            and self._twins.is_in_doubt(chosen, now)
+        ):
+            chosen = WhenMissing.LATER
         if chosen is WhenMissing.REMOVE and self.inbox.keeps(slot, entry):
             chosen = WhenMissing.LEAVE
         is_of_a_save = isinstance(chosen, Record) and self._saves.is_of_a_save(chosen, now)
@@ -420,7 +455,8 @@ class Planner:
         links = (
             links and not must_copy and not is_executable(record) and not self._leaves_out_files(rule, record)
         )
-        return PutVersion(record, bundle, links, not_before, swap)
+        is_final = record.kind == "games" and self.replaced.is_final(record)
+        return PutVersion(record, bundle, links, not_before, swap, is_final)
 
     def _leaves_out_files(self, rule: DeliverRule, record: Record) -> bool:
         """Return whether a rule excludes a file of a folder, which a link to the replica would show."""
@@ -447,7 +483,9 @@ class Planner:
         if rule.dedupes_games:
             return False  # The user's own files may have changed.
         if self.query.claimed_versions(entry.key)[1:] or self._has_several_authors(slot):
-            return False  # A predecessor may need a second path, and several authors a warning.
+            return False  # A predecessor may be a leftover, and several authors may need a warning.
+        if self.replaced.leftovers(entry.key):
+            return False
         decision = self.decide(slot, rule, now, mirrored)
         if not isinstance(decision, PutVersion) or not decision.link or decision.swap.slots:
             return False
@@ -550,6 +588,8 @@ class Planner:
         if after is not None and (before is None or after.contents != before.contents):
             self._saves.placed(slot, after.key, now)
         self._sidecars.mark_checksums(slot, before)
+        if (before and (before.key, before.began_at)) != (after and (after.key, after.began_at)):
+            self._follow_other_file(before)
         if len(versions := self.query.versions_by_author(slot)) < 2:
             return
         self._contested[slot] = versions, self.query.winning_version(versions)
@@ -567,6 +607,17 @@ class Planner:
                 f"is from {present.key.origin}, and leaves out the file of {names_text(others)}: "
                 "set `by_node: true` to get all"
             )
+
+    def _follow_other_file(self, before: DeliveredPath | None) -> None:
+        """Schedule the slots that a path affects when it gets its first file, or another, or loses it."""
+        self.replaced.schedule_waiting()
+        if before is None:
+            return
+        for twin in self.query.namesakes(before.key.kind, before.key.name):
+            if twin.key != before.key and twin.root.hex() == before.root:
+                self.mark(self.slot_of(twin.key))
+        if before.key.kind == "games":
+            self.mark(self.slot_of(before.key))
 
     # --- earlier versions -------------------------------------------------------------------------
 

@@ -147,7 +147,7 @@ class Announcer:
             (path, entry)
             for path, entry in list(entries.items())
             if entry.contents and not entry.subject and self._planner.rule_for(entry.key) == rule
-            if path == self._planner.slot_under(rule, entry.key).path  # No command runs for a second path.
+            if path == self._planner.slot_under(rule, entry.key).path  # No command runs for a leftover.
         ]
 
     def _expects_older(self, rule: DeliverRule, entry: DeliveredPath) -> bool:

@@ -82,7 +82,7 @@ class Dedupe:
         equal = (
             entry for _, planner in self._folders() for entry in planner.entries.with_root(record.root.hex())
         )
-        renamed = {entry.key for entry in equal if self._is_renamed(entry)}
+        renamed = {entry.key for entry in equal if self._is_renamed(entry) or self._is_replaced(entry)}
 
         def work() -> Order | None:
             order = job()
@@ -128,13 +128,13 @@ class Dedupe:
                 )
                 if rule is None or not rule.dedupes_games or entry.key in renamed or not entry.holds(record):
                     continue
-                other = Slot.of(entry.key, rule.by_node)
-                first = planner.entry(other)
-                if first is None or not first.holds(record):
-                    continue  # It is at a second path, which gives way: see `doubles.py`.
-                if (planner, other) != (self._planner, slot) and exists(folder / other.path):
-                    self._local.release(record.root)
-                    return str(folder / other.path)
+                for path in planner.entries.paths_of(entry.key):
+                    is_other = (planner, path) != (self._planner, slot.path) and planner.entries.get(
+                        path
+                    ) == entry
+                    if is_other and exists(folder / path):
+                        self._local.release(record.root)
+                        return str(folder / path)
         self._claimed.append(record.root)
         return None
 
@@ -210,3 +210,7 @@ class Dedupe:
     def _is_renamed(self, entry: DeliveredPath) -> bool:
         newest = self._query.record(entry.key)
         return newest is not None and newest.attrs.renamed
+
+    def _is_replaced(self, entry: DeliveredPath) -> bool:
+        newest = self._query.record(entry.key)
+        return newest is not None and self._query.is_replaced(newest)

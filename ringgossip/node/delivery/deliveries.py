@@ -1,8 +1,10 @@
 """All deliveries of one peer: routes events and reloads to the folders, and reports their problems."""
 
+import math
 import os
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +20,7 @@ from ringgossip.content.batches import is_batch
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
-from ringgossip.errors import UsageError
+from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
@@ -39,14 +41,13 @@ from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.kind_names import is_named_kind
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
-from ringgossip.node.delivery.doubles import Doubles
-from ringgossip.node.delivery.hidden_games import HiddenGames
 from ringgossip.node.delivery.local_games import LocalGames
-from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
+from ringgossip.node.publisher import Publisher
 from ringgossip.node.queue.inbox import QueueInbox
+from ringgossip.node.succession.succession import Succession
 from ringgossip.problems import Problem, problem
 
 _MAX_WARNINGS: Final = 5
@@ -64,12 +65,13 @@ _CHANGES = (
     VersionLost,
 )
 _BATCH = 1000
+_HANDOVER_SECONDS: Final = 60.0  # A delivery folder that hangs must not stop a download for good.
 
 
 class Deliveries:
     """Applies `deliver:`. A folder whose rules are removed by a reload keeps its files."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, publisher: Publisher) -> None:
         self._engine = engine
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
@@ -80,9 +82,11 @@ class Deliveries:
         self.local_games = LocalGames(engine, self._mark)
         engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
-        self._doubles = Doubles(engine, lambda: (folder.planner for folder in self._all()))
-        self._users_games = UsersGames(engine, lambda real: (folder.entry_at(real) for folder in self._all()))
-        self._hidden_games = HiddenGames(engine, lambda: (folder.second_paths for folder in self._all()))
+        self._succession = Succession(engine, publisher, self._mark)
+        self._send_handover, self._handovers = trio.open_memory_channel[tuple[Record, Callable[[], None]]](
+            math.inf
+        )
+        engine.before_new_file = lambda earlier, resume: self._send_handover.send_nowait((earlier, resume))
         self.rules_changed()
         engine.events.subscribe(self._hear)
 
@@ -136,8 +140,12 @@ class Deliveries:
                 await inbox.flush()
 
     def _mark(self, key: ArtifactKey) -> None:
+        query = self._engine.core.query
+        remainders = query.successions.by_name.get(key.name, {}).values() if key.kind == "games" else ()
+        ended = [record.key for record in remainders if not record.withdrawn and query.source_state(record)]
         for destination in self._destinations.values():
-            destination.mark(key)
+            for changed in (key, *ended):
+                destination.mark(changed)
 
     def rules_changed(self) -> None:
         """Apply the `deliver:` of the configuration in effect."""
@@ -149,9 +157,7 @@ class Deliveries:
                     self._commands,
                     self._all,
                     self.local_games,
-                    self._doubles,
-                    self._users_games,
-                    self._hidden_games.changed,
+                    self._succession,
                 )
                 # Replace the table, because the threads of shared folders iterate over it.
                 self._destinations = {**self._destinations, rule.folder: destination}
@@ -175,7 +181,8 @@ class Deliveries:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "the commands of `deliver:`", self._commands.run)
                 nursery.start_soon(keep_running, "lines written to replicas", self.written_links.run)
-                nursery.start_soon(keep_running, "the games of replaced machines", self._hidden_games.run)
+                nursery.start_soon(keep_running, "the games of replaced machines", self._succession.run)
+                nursery.start_soon(self._hand_over_replicas)
                 while True:
                     self._stale = trio.Event()
                     is_all_stale, self._is_all_stale = self._is_all_stale, False
@@ -196,6 +203,21 @@ class Deliveries:
         finally:
             for destination in self._destinations.values():
                 destination.close()
+
+    async def _hand_over_replicas(self) -> None:
+        """Keep links from following a replica when a new data folder's file takes its place."""
+
+        async def hand_over(earlier: Record, resume: Callable[[], None]) -> None:
+            with trio.move_on_after(_HANDOVER_SECONDS), suppress(OSError, OperationFailed):
+                if self._destinations:
+                    await self._engine.pools.chores.call(partial(self._engine.store.name_as_kept, earlier))
+                for destination in self._all():
+                    await destination.fix_links(earlier.key)
+            resume()
+
+        async with trio.open_nursery() as nursery:
+            async for earlier, resume in self._handovers:
+                nursery.start_soon(hand_over, earlier, resume)
 
     # --- for shared folders -----------------------------------------------------------------------
 
@@ -299,7 +321,7 @@ class Deliveries:
             remedy = "deliver it with `link: true`, or let all programs open it read-only"
             found.append(problem("journals_shared", text, remedy))
         found += self._fragile_links()
-        found += self._hidden_games.problems()
+        found += self._succession.problems()
         config = self._engine.config
         if "models" in {rule.kind for rule in config.deliver} | {share.kind for share in config.share}:
             found += partial_steps(self._engine.core.query.steps, wall_time(), self._mirrored_path)

@@ -35,14 +35,12 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Announcer, Commands
 from ringgossip.node.delivery.dedupe import Dedupe
-from ringgossip.node.delivery.doubles import Doubles
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.missed import MissedCheckpoints
 from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.delivery.prefixes import Prefixes
-from ringgossip.node.delivery.second_paths import SecondPaths
-from ringgossip.node.delivery.users_games import UsersGames
 from ringgossip.node.engine import Engine
+from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.core import Emit
@@ -113,13 +111,10 @@ class Destination:
         commands: Commands,
         all_: Callable[[], Iterable["Destination"]],
         local_games: LocalGames,
-        doubles: Doubles,
-        users_games: UsersGames,
-        on_mark: Callable[[ArtifactKey], None],
+        succession: Succession,
     ) -> None:
         """`all_` returns the destinations of this peer: a pointer and its target may be in different ones."""
         self._all = all_
-        self._on_mark = on_mark
         self.folder = folder
         self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
         self.planner = Planner(
@@ -144,15 +139,8 @@ class Destination:
         self._prefixes = Prefixes(
             engine=engine, planner=self.planner, orders=self._orders, thread=self._thread
         )
-        self._doubles = doubles
-        self.second_paths = SecondPaths(
-            engine=engine,
-            planner=self.planner,
-            thread=self._thread,
-            doubles=doubles,
-            users_games=users_games,
-            report=self._report,
-        )
+        self.planner.replaced.verdict = succession.verdict
+        self.planner.replaced.has_fallback = succession.has_pair
         self._announcer = Announcer(self.planner, commands, self._thread, self.problems)
         self._files: DeliveryFolder | None = None
         self._open_by = trio.current_time() + _OPEN_SECONDS
@@ -255,7 +243,6 @@ class Destination:
     def mark(self, key: ArtifactKey) -> None:
         """Schedule a check of an artifact's slot."""
         self.planner.mark_artifact(key)
-        self._on_mark(key)
 
     async def hand_over(self, key: ArtifactKey) -> bool:
         """Make a written link at a shared path the user's file; return whether such a link is left."""
@@ -268,6 +255,14 @@ class Destination:
                     return True
                 self.mark(key)
         return False
+
+    async def fix_links(self, key: ArtifactKey) -> None:
+        """Wait until the path of an artifact was checked, before another file takes its replica's place."""
+        await self.open()
+        slot = self.planner.slot_of(key)
+        if slot is not None and (entry := self.planner.entry(slot)) is not None and entry.is_link:
+            with self.watch(slot, recalls=False) as checks:
+                await checks.receive()
 
     def _wake_up(self) -> None:
         self._wake.set()
@@ -309,7 +304,6 @@ class Destination:
                     and path not in changed
                     and self._is_up_to_date(slot)
                 ):
-                    self._on_mark(key)
                     self._note_for_keep(slot, self.planner.rule_for(slot))
                 else:
                     self.mark(key)
@@ -350,7 +344,6 @@ class Destination:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._mark_outdated, files, links)
             nursery.start_soon(self._fetch_older_versions)
-            nursery.start_soon(self.second_paths.run)
             nursery.start_soon(MissedCheckpoints(self._engine, self.planner).run)
             await self._deliver(files)
 
@@ -363,7 +356,6 @@ class Destination:
                 await self._note_rules(files)
                 await self._remove_misplaced(files)
                 await self._await_local_games()
-                self.second_paths.restore(files)
             if now >= sweep_at:
                 await self._sweep(files)
                 sweep_at = now + SWEEP_SECONDS
@@ -432,7 +424,9 @@ class Destination:
     def _is_misplaced(self, path: str, entry: DeliveredPath) -> bool:
         """Return whether `by_node` has changed, or this link is now excluded, or elsewhere with `dedupe`."""
         if (slot := self.planner.slot_of(entry.key)) is not None:
-            return slot.path != path and self.second_paths.slot_of(path, entry) is None
+            return slot.path != path and (
+                slot.kind != "games" or self.planner.replaced.is_misplaced(path, entry)
+            )
         rules = (other.planner.rule_for(entry.key) for other in self._all())
         has_moved = any(rule is not None and rule.dedupes_games for rule in rules)
         is_unwanted = has_moved or self.planner.is_excluded(entry.key)
@@ -450,8 +444,7 @@ class Destination:
         for path in await self._thread.call(partial(files.changed, batch)) if batch else ():
             entry = entries.get(path)
             if entry is not None and (slot := self.planner.slot_of(entry.key)) and slot not in self._pending:
-                self.planner.mark(slot)
-        await self.second_paths.sweep(batch)
+                self.mark(entry.key)
         if files.backups.needs_polls:
             await self._thread.call(files.backups.poll)
         if self._dedupe.needs_polls:
@@ -639,9 +632,6 @@ class Destination:
         if rule is None:
             return
         mirrored = self._orders.is_mirrored(slot)
-        has_games = KINDS[slot.kind].has_games
-        if has_games:
-            await self.second_paths.checking(slot, rule, turn.before)
         if turn.before is not None and rule.once:
             await self._thread.call(partial(files.note_taken, path))
         elif turn.before is not None and self._is_restored_original(turn.before):
@@ -657,6 +647,8 @@ class Destination:
                 raise Unsettled
             case WhenMissing.REMOVE if any(one._is_opening() for one in self._all()):
                 raise Unsettled  # The ledger of another folder may have a pointer to this file.
+            case WhenMissing.REMOVE if turn.before and self.planner.replaced.is_leftover(path, turn.before):
+                await self._remove_leftover(files, path, turn.before)
             case WhenMissing.REMOVE if self._leads_to_database(turn.before):
                 raise Unsettled  # It is being repaired or deleted. A reader would create an empty file.
             case WhenMissing.REMOVE if self._has_writer(turn.before):
@@ -673,8 +665,6 @@ class Destination:
             case PutVersion() as put:
                 if rule.dedupes_games:
                     put = put._replace(record=await self._prefixes.longest(slot, put.record))
-                if has_games and not (turn.before and turn.before.holds(put.record)):
-                    await self._doubles.make_way(put.record)
                 await self._engine.copies.make_whole(put.record)
                 turn.record = put.record
                 turn.swap = put.swap.slots
@@ -683,6 +673,17 @@ class Destination:
                     turn.job = self._dedupe.in_favour_of(files, slot, longer)
                 elif rule.dedupes_games and turn.job is not None:
                     turn.job = self._dedupe.unless_present(files, slot, put.record, turn.job)
+
+    async def _remove_leftover(self, files: DeliveryFolder, path: str, entry: DeliveredPath) -> None:
+        """A link stays while its file awaits a repair, because a program has written to it."""
+        store, query = self._engine.store, self._engine.core.query
+        changed = (*store.awaiting_repair(), *store.changed_predecessors()) if entry.is_link else ()
+        for record in filter(entry.holds, changed):
+            is_needed = not (query.version_state(record) or query.is_replaced(record))
+            if is_needed and await self._thread.call(partial(_has_data, self.folder / path)):
+                raise Unsettled
+        if await self._thread.call(partial(files.remove, path)):
+            log.info("%s is removed: its games have ended, or have another path", self.folder / path)
 
     def _is_restored_original(self, entry: DeliveredPath) -> bool:
         """Return whether the file that stood in for our version has turned out to be an earlier one."""
@@ -742,3 +743,11 @@ class Destination:
                         self.planner.mark(slot)
                 except RinggossipError:
                     self.planner.may_have_older[slot] = None
+
+
+def _has_data(link: Path) -> bool:
+    """Return whether a symlink leads to data. If its target was moved, SQLite creates an empty file there."""
+    try:
+        return link.stat().st_size > 0
+    except OSError:
+        return False

@@ -148,6 +148,7 @@ class Orders:
         is_listed = own is not None and not core.query.unlisted(own)
         must_stay = KINDS[record.kind].live and (is_listed or any(share.dedupe for share in shares))
         takes_old_copy = rule.dedupe and rule.replace and record.is_jsonl
+        is_heir = record.kind == "games" and bool(core.query.successions.folder_of(record))
         equal_paths = self._equal_paths(rule, slot, record)
         # After a fail-over, a mirror's own `last.ckpt` gives way, provided that it is safe elsewhere.
         is_safe = own is not None and not core.query.unlisted(own) and core.query.is_safe(own)
@@ -167,7 +168,8 @@ class Orders:
             if source is None and chunks is None:
                 raise Unsettled
             links = put.link and source is not None
-            path = (store.link_target(record) if links else None) or source or store.data
+            target = store.kept_path(record) if links and put.is_final else None
+            path = target or (store.link_target(record) if links else None) or source or store.data
             return Order(
                 slot.path,
                 LocalCopy(record, path, store.listing(record), store.header_of(record), chunks),
@@ -175,6 +177,7 @@ class Orders:
                 excluded=excluded,
                 published_files=self._files_sent(shares, own),
                 link=links,
+                is_heir=is_heir,
                 run=bool(rule.run),
                 replace=rule.replace and not must_stay,
                 stays=_advice(rule, record) if must_stay and KINDS[record.kind].has_games else "",

@@ -153,6 +153,8 @@ async def wait_for_one(
     path = folder.folder / slot.path
     with trio.move_on_at(deadline), folder.watch(slot, recalls=True) as checks:
         async for there in checks:
+            if _slot_in(folder, record) != slot:  # A decision has given it another path.
+                return await wait_for_one(engine, folder, record, exactly, deadline)
             if planner.satisfies(slot, record, exactly):
                 if there is not None:
                     return LocatedVersion(record, there)
@@ -164,6 +166,8 @@ async def wait_for_one(
             "a node's own games are never delivered to it; "
             "open your own file or, if that is gone, wait without --delivered"
         )
+    elif engine.core.query.is_replaced(record):
+        why = "a later file has taken over its games; wait with --all"
     elif record.attrs.renamed:
         why = "its author has renamed the file; wait for its new name"
     if is_extract(record.key):
@@ -219,6 +223,7 @@ class WaitForAll:
                 self._lost = {}
                 self._broken = {}
                 self._is_stale = False
+                decisions = self._query.successions.count
                 keys = self._readable_keys()
                 await self._fetch_listings(keys, max(timeout, _MIN_SECONDS))
                 async with trio.open_nursery() as nursery:
@@ -226,6 +231,7 @@ class WaitForAll:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
                             if self._due(folder, slot):
                                 nursery.start_soon(self._wait, folder, slot)
+                self._is_stale |= decisions != self._query.successions.count  # Each may add a remainder.
             if is_named_kind(self._kind) and not self._missing:
                 await self._until_deleted_files_are_gone()
         if self._first_contact.is_awaited(self._kind):

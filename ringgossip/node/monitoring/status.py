@@ -22,7 +22,6 @@ from ringgossip.events import ArtifactCompleted, ArtifactRejected, Event, Storag
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kind_names import all_kinds
 from ringgossip.node.collecting import Collector
-from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventQueue, Selects
@@ -108,7 +107,6 @@ class Monitor:
         self.deliveries = deliveries
         self.first_contact = FirstContact(engine)
         self.unsent = UnsentData(engine, shares)
-        self.continued_games = ContinuedGames(engine)
         self.lag = NodeLag(engine, self.unsent)
         self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
@@ -273,7 +271,6 @@ class Monitor:
             *self._counts.problems(),
             *self._file_names.problems(),
             *self._named_kinds.problems(),
-            *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
             *written_replicas(engine),

@@ -67,6 +67,7 @@ from ringgossip.protocol.catalog.drafts import (
     is_leftover,
     restating,
     takes_name_back,
+    with_beginning,
     with_epoch,
     with_offload_mark,
 )
@@ -448,6 +449,8 @@ class Authorship:
             )
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
+        is_offloaded = known is not None and known.store == self._store and known.attrs.has_offloaded_games
+        draft = with_beginning(known, draft, is_lost=is_source_gone and not is_offloaded)
         if known is not None:
             by_mirror = self._catalog.has_ended_with_history(known)
             draft = following(known, draft, self._catalog.unlisted(known), is_ended_by_mirror=by_mirror)
@@ -647,6 +650,8 @@ class Authorship:
         if not KINDS[ours.kind].live and (is_leftover(ours.attrs, lost) or self._is_from_backup(ours, lost)):
             return self.publish(rollback_draft(REPUBLICATION, lost, lost, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), recreated=True, forced=True, stamp=ours.stamp)
+        if KINDS[ours.kind].has_games and ours.attrs.began_at == lost.attrs.began_at:
+            draft = replace(draft, attrs=ours.attrs._replace(began_at=ours.attrs.resumed_at))
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 
     @property

@@ -3,6 +3,7 @@
 from io import BytesIO
 from typing import Final, NamedTuple
 
+from ringgossip._base.remainder_names import source_name
 from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.chunks import hash_stream
@@ -73,12 +74,14 @@ class DeliveredPath(NamedTuple):
     prefixes: tuple[str, ...] = ()  # the roots of other authors' logs with which this one begins
     displaced: int = 0  # While the first of `contents`, a folder, is replaced or removed: its inode.
     additions: Signature | None = None  # of a removed folder, in which programs' own files have stayed
+    began_at: int = 0  # tells the files of games under one name apart: see `VersionAttributes`
 
     @classmethod
     def of(cls, record: Record) -> "DeliveredPath":
         """Return the entry of a version, without any content."""
         target = "" if (named := target_of(record)) is None else named.text
         entry = cls(record.key, record.sequence, record.stamp, target=target, root=record.root.hex())
+        entry = entry._replace(began_at=record.attrs.began_at)
         return entry._replace(saved_ns=position(record)[0] * 10**6, epoch=epoch_of(record))
 
     def after_delivery(
@@ -106,6 +109,10 @@ class DeliveredPath(NamedTuple):
         """Return whether a version's content was, or is being, put there."""
         return any(content.root == record.root.hex() for content in self.contents)
 
+    def was_delivered(self, record: Record) -> bool:
+        """Return whether a version's content is there, or a program has taken it."""
+        return self.holds(record) or self.was_taken(record)
+
     @property
     def is_marker(self) -> bool:
         """Whether the path holds an empty file among models. A link has no size, so its root decides."""
@@ -113,8 +120,8 @@ class DeliveredPath(NamedTuple):
 
     def is_of(self, kind: str, name: str) -> bool:
         """Return whether this is the entry of a file or folder with this name, by any author."""
-        ours = (self.key.kind, self.key.name.removesuffix("/"))
-        return not self.subject and ours == (kind, name.removesuffix("/"))
+        ours = (self.key.kind, source_name(self.key.name).removesuffix("/"))
+        return not self.subject and ours == (kind, source_name(name).removesuffix("/"))
 
     @property
     def is_link(self) -> bool:
@@ -139,7 +146,7 @@ class Entries(dict[str, DeliveredPath]):
 
     def _relabel(self, path: str, entry: DeliveredPath | None) -> None:
         self.present += _is_present(entry) - _is_present(self.get(path))
-        before, after = _labels(self.get(path)), _labels(entry)
+        before, after = _labels(path, self.get(path)), _labels(path, entry)
         for label in after - before:
             self._index.setdefault(label, set()).add(path)
         for label in before - after:
@@ -159,16 +166,27 @@ class Entries(dict[str, DeliveredPath]):
         """Return the paths at which a user's own file or symlink stands in for a model file."""
         return sorted(self._index.get(("users", "models"), ()))
 
+    def paths_of(self, key: ArtifactKey) -> list[str]:
+        """Return the paths that have a version of an artifact of games."""
+        paths = (*_usual_paths(key), *sorted(self._index.get(("key", key.text), ())))
+        return [
+            path for path in paths if (entry := self.get(path)) and entry.key == key and not entry.subject
+        ]
+
     def with_root(self, root: str) -> list[DeliveredPath]:
         """Return the entries of the versions with this content."""
         return list(filter(None, map(self.get, list(self._index.get(("root", root), ())))))
+
+
+def _usual_paths(key: ArtifactKey) -> tuple[str, str]:
+    return key.name, f"{key.origin}/{key.name}"
 
 
 def _is_present(entry: DeliveredPath | None) -> bool:
     return entry is not None and bool(entry.contents or entry.signature) and not entry.is_away
 
 
-def _labels(entry: DeliveredPath | None) -> set[tuple[str, str]]:
+def _labels(path: str, entry: DeliveredPath | None) -> set[tuple[str, str]]:
     if entry is None or entry.is_away:
         return set()
     labels = {"subject": entry.subject, "target": entry.target.rpartition("@")[0], "root": entry.root}
@@ -178,6 +196,8 @@ def _labels(entry: DeliveredPath | None) -> set[tuple[str, str]]:
         and not (entry.contents or entry.key.name.endswith("/"))
     ):
         labels["users"] = "models"
+    if entry.key.kind == "games" and not entry.subject and path not in _usual_paths(entry.key):
+        labels["key"] = entry.key.text
     return {label for label in labels.items() if label[1]}
 
 

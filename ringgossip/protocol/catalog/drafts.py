@@ -162,6 +162,25 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
     return replace(draft, metadata=metadata)
 
 
+def with_beginning(known: Record | None, draft: Draft, *, is_lost: bool) -> Draft:
+    """Mark games with the time at which their file began. `is_lost`: this data folder never had `known`."""
+    if not KINDS[draft.kind].has_games:
+        return draft
+    attrs = draft.attrs
+    before = 0 if known is None else known.attrs.began_at
+    if known is None:
+        began_at = attrs.published_at
+    elif draft.amends or draft.withdrawn:
+        began_at = before
+    elif not is_lost or known.root == draft.root:
+        began_at = max(before, attrs.began_at)
+    elif attrs.began_at not in (0, before):
+        began_at = attrs.began_at  # We had begun it before we heard of `known`.
+    else:
+        began_at = max(before + 1, attrs.resumed_at or attrs.published_at)
+    return replace(draft, attrs=attrs._replace(began_at=began_at))
+
+
 def has_earlier_epoch(record: Record) -> bool:
     """Return whether `with_epoch` has marked a version. Old records of JSON Lines may lack it."""
     return "+" in str(record.metadata[EPOCH]) if record.is_jsonl else EPOCH in record.metadata

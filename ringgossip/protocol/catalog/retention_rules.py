@@ -17,6 +17,7 @@ from posixpath import splitext
 from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
+from ringgossip._base.remainder_names import source_name
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.batches import is_batch
 from ringgossip.content.counted import (
@@ -95,7 +96,7 @@ class RetentionRules:
     def _matching(self, kind: str, name: str) -> list[RetentionRule]:
         if subject_of(name) != name:
             return []  # Sidecars get their terms from their file, and expire with it.
-        if is_extract(ArtifactKey(kind, self._name, name)):
+        if is_extract(ArtifactKey(kind, self._name, name)) or (kind == "games" and source_name(name) != name):
             return []  # It ends with its source, and must not displace a database from `newest`.
         name = name.removesuffix("/")
         return [

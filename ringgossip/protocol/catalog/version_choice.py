@@ -7,12 +7,14 @@ a living member holds, and which can be read here.
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from ringgossip._base.remainder_names import source_name
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, deleted_between, descent
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
+from ringgossip.content.successions import decision_in, is_apart
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.first_read import FirstRead
@@ -54,6 +56,7 @@ class Slot(NamedTuple):
     origin: str  # empty: all authors
     name: str  # A folder's trailing slash may be missing.
     is_at_top: bool = False  # Its path lacks the author's subfolder: see `Planner.slot_under`.
+    at: str = ""  # its path, if that is not the usual one: see `folders/delivery/replaced.py`
 
     @classmethod
     def of(cls, key: ArtifactKey, by_node: bool | None = None) -> "Slot":
@@ -69,6 +72,8 @@ class Slot(NamedTuple):
     @property
     def path(self) -> str:
         """Its path below the delivery folder."""
+        if self.at:
+            return self.at
         return f"{self.origin}/{self.name}" if self.origin and not self.is_at_top else self.name
 
 
@@ -233,10 +238,35 @@ class Choice:
         """Return the listed records of the authors that may be delivered in a slot."""
         if is_extract(slot.key):
             return []  # The user has deleted these games.
-        # This node's own databases are on this machine already; a second path would count their games twice.
-        skipped = self._name if KINDS[slot.kind].has_games else ""
-        others = (record for record in self.listed(slot) if record.origin != skipped)
-        return [record for record in others if not is_bundle(record) and not record.attrs.renamed]
+        listed = [
+            record for record in self.listed(slot) if not is_bundle(record) and not record.attrs.renamed
+        ]
+        if not KINDS[slot.kind].has_games:
+            return listed
+        return [record for record in listed if self._may_get_path(record, is_by_node=bool(slot.origin))]
+
+    def _may_get_path(self, games: Record, *, is_by_node: bool) -> bool:
+        if self.is_replaced(games):
+            return False
+        if games.origin == self._name and decision_in(games) is None:
+            return is_by_node and self.is_from_earlier_data_folder(games)  # Programs have our own files.
+        return is_by_node or not is_apart(self._catalog.successions.folder_of(games))
+
+    def is_replaced(self, record: Record) -> bool:
+        """Return whether other files have a version's games, or it is the remainder of an ended one."""
+        if source_name(record.name) not in self._catalog.successions.by_name:
+            return False
+        return self._catalog.successions.is_replaced(record) or bool(
+            self._ended_versions.source_state(record)
+        )
+
+    def is_from_earlier_data_folder(self, record: Record) -> bool:
+        """Return whether a version has our name, but its file was never published from this data folder."""
+        if record.origin != self._name:
+            return False
+        # Signing new terms for such a version, as for a pin, gives it our store id.
+        is_amended = self._flags.is_detached(record.key) and self._catalog.get(record.key) == record
+        return (is_amended and not record.attrs.has_offloaded_games) or not self._versions.is_ours(record)
 
     def is_current_name(self, key: ArtifactKey) -> bool:
         """Return whether a name has neither ended nor lost its file to a rename."""

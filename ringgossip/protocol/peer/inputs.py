@@ -224,6 +224,13 @@ class PeerCore:
             out += m.older_version_repair.fetch(record, now)
         return finish(m, out, now)
 
+    def retain(self, record: Record, *, is_retained: bool) -> None:
+        """Keep a version whatever would remove it, or end that. Calls nest."""
+        if is_retained:
+            self.machines.versions.retain(record)
+        else:
+            self.machines.versions.release(record)
+
     def day_changed(self, day: int, now: float) -> list[Effect]:
         """Set the current day, in days since 1970-01-01, which resets the byte budgets."""
         m = self.machines

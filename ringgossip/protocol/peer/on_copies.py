@@ -180,7 +180,7 @@ def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: 
     m.versions.on_copy_lost(record)
     out += on_copy_dropped(m, record, now)
     if was_predecessor and KINDS[record.kind].has_games and not m.versions.is_ours(record):
-        # A reader may have written to it through a second path.
+        # A reader may have written to it through a delivered link.
         out += m.older_version_repair.fetch(record, now)
     if record.origin == m.name:
         out.append(Emit(PublicationWithdrawn(record.key.text, record.sequence, reason)))

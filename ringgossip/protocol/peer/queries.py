@@ -111,6 +111,8 @@ class Queries(MemberQueries):
         self.listed = m.catalog.listed
         self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
+        self.namesakes = m.catalog.unarchived_records_named  # `named`, in no order and without the archive
+        self.successions = m.catalog.successions
         self.is_by_worker = m.catalog.is_by_worker
         self.by_precedence = m.catalog.by_precedence  # `named`, without archived records that hide nothing
         self.with_root = m.catalog.with_root
@@ -122,6 +124,8 @@ class Queries(MemberQueries):
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted  # the same as a bool, given only a key
         self.version_state = context.ended_versions.version_state  # also of an older one that has ended alone
+        self.source_state = context.ended_versions.source_state  # of an extract or a remainder
+        self.is_replaced = m.choice.is_replaced
         self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
         self.is_rotated_out = m.catalog.is_rotated_out  # by a mirror, or by `newest`
         self.has_ended_with_history = m.catalog.has_ended_with_history
@@ -134,6 +138,7 @@ class Queries(MemberQueries):
         self.knows_own_records = m.retention_rules.knows_own_records
         self.dropped_protections = m.authorship.dropped_protections
         self.is_ours = m.versions.is_ours
+        self.is_from_earlier_data_folder = m.choice.is_from_earlier_data_folder
         self.is_overtaken = m.flags.is_overtaken  # a file that is outdated since this disk was restored
         self.has_other_trainer = m.undo.has_other_trainer
         self.may_be_overlay = m.guard.may_be_overlay  # a snapshot of only what differs from the live file
@@ -378,14 +383,9 @@ class Queries(MemberQueries):
         m = self._m
         return m.authorship.is_signing() or m.rumors.has_unsent_tombstone() or m.bucket.uploads.is_ending()
 
-    def is_from_earlier_data_folder(self, record: Record) -> bool:
-        """Return whether a version has our name, but its file was never published from this data folder."""
-        m = self._m
-        if record.origin != m.name:
-            return False
-        # Signing new terms for such a version, as for a pin, gives it our store id.
-        is_amended = m.flags.is_detached(record.key) and m.catalog.get(record.key) == record
-        return is_amended or not m.versions.is_ours(record)
+    def expired_until(self) -> int:
+        """Return the Unix time up to which lifetimes have ended, as far as members confirm our clock."""
+        return self._m.catalog.expired_until
 
     def is_restorable(self, key: ArtifactKey) -> bool:
         """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
@@ -435,15 +435,9 @@ class Queries(MemberQueries):
         held_here = [entry_of(record) for record in m.versions.claimed_versions(key)]
         return held_by_others.difference(held_here)
 
-    def is_content_held(self, key: ArtifactKey, root: bytes) -> bool:
-        """Return whether this node or a living member holds a version of an artifact with this content."""
-        m = self._m
-        if any(record.root == root for record in m.versions.claimed_versions(key)):
-            return True
-        return any(
-            version_of(entry)[1] == root and m.placement.live_peers(holders)
-            for entry, holders in m.replica_map.versions_of(key.hash).items()
-        )
+    def living_holders(self, record: Record) -> list[PeerId]:
+        """Return the other living members that hold exactly this version."""
+        return list(self._m.placement.live_peers(self._m.replica_map.holders(record)))
 
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""

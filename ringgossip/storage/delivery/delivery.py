@@ -189,7 +189,11 @@ class Delivery:
         file = self._folder / self._path
         is_other_log = found.ours is not None and KINDS[record.kind].live and record.key != self._before.key
         is_shorter = is_other_log and file.is_file() and record.size < file.stat().st_size
-        if is_shorter and not is_rollback(record) and begins_with(file, Content.of(record)):
+        if (
+            is_shorter
+            and not (is_rollback(record) or self._order.is_heir)
+            and begins_with(file, Content.of(record))
+        ):
             prefixes = (*self._before.prefixes, self._content.root)
             self._ledger.put(self._path, self._before._replace(prefixes=prefixes))
             raise Unsettled("it already has these lines, and more")

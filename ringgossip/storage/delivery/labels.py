@@ -20,10 +20,10 @@ from typing import Any, Final
 
 from ringgossip._base.log import log
 from ringgossip._base.paths import exists
+from ringgossip._base.remainder_names import first_path, source_name
 from ringgossip._base.replacing import replacing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
-from ringgossip.folders.delivery.replaced import first_path
 from ringgossip.kinds import is_kind_name
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, DeliveredPath
 from ringgossip.storage.delivery.contents import signature_at, write_file
@@ -192,12 +192,11 @@ def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Delivere
         if not target.is_relative_to(replicas):
             continue
         kind, origin, stored_as = str(target.relative_to(replicas)).split("/", 2)
-        # A folder's replica is `NAME@N`, and so is the predecessor behind a second path.
-        named = [(stored_as, path), (re.sub(r"@\d+$", "/", stored_as), path)]
-        if first := first_path(path):
-            named.append((re.sub(r"@\d+$", "", stored_as), first))
-        for name, delivered_as in named:
-            if delivered_as in (name.removesuffix("/"), f"{origin}/{name.removesuffix('/')}"):
+        # A folder's replica is `NAME@N`, and so is the predecessor behind a leftover.
+        for name in (stored_as, re.sub(r"@\d+$", "" if kind == "games" else "/", stored_as)):
+            plain = source_name(name).removesuffix("/")
+            below_folder = first_path(path).partition("/")[2] if kind == "games" else None
+            if plain in (first_path(path), path.removeprefix(f"{origin}/"), below_folder):
                 content = Content(target=str(target))
                 key = ArtifactKey(kind, origin, name)
                 return DeliveredPath(key, contents=(content,), signature=UNVERIFIED)

@@ -49,7 +49,7 @@ def current_path(data: Path, key: ArtifactKey) -> Path:
 def key_of_link(data: Path, target: Path, path: str) -> ArtifactKey | None:
     """Return the artifact that was delivered to `path` as a link to `target`, also if `data` is gone."""
     kind, _, origin = target.parent.name.rpartition("@")[0].partition("@")
-    keys = (ArtifactKey(kind, origin, name) for name in (path, path.removeprefix(f"{origin}/")))
+    keys = (ArtifactKey(kind, origin, name) for name in (path, path.partition("/")[2]))
     return next((key for key in keys if origin and current_path(data, key) == target), None)
 
 

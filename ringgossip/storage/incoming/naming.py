@@ -184,7 +184,7 @@ class ReplicaNames:
     def _repairs_own_earlier(self, record: Record) -> bool:
         """Return whether a download replaces a changed replica that only a version of our own has passed.
 
-        We have replaced a machine of our name. Its file is at the replica's path, where a second path leads.
+        We have replaced a machine of our name. Its file is at the replica's path, to which a link leads.
         """
         damaged = self._holdings.damage.damaged(record.key)
         if damaged is None or damaged[0] != record:
@@ -282,9 +282,8 @@ class ReplicaNames:
     def _give_name(self, path: Path, folder: int, base: str, kept: str, inode: int) -> None:
         with contextlib.suppress(FileNotFoundError):
             if os.stat(kept, dir_fd=folder, follow_symlinks=False).st_ino == inode:
-                os.unlink(kept, dir_fd=folder)  # a hard link left by a crash
-            else:
-                self._layout.set_aside(path.with_name(kept))
+                return  # `Store.name_as_kept` has linked it, or a crash has left it.
+            self._layout.set_aside(path.with_name(kept))
         try:
             os.link(base, kept, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
         except OSError:

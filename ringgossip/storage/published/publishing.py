@@ -21,6 +21,7 @@ from ringgossip.content.names import is_folder_name, require_artifact_name
 from ringgossip.content.record import (
     EXECUTABLE,
     GROWING,
+    ArtifactKey,
     Record,
     Scalar,
     is_jsonl_metadata,
@@ -33,7 +34,9 @@ from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage.files.disk import (
     Signature,
     Steps,
+    rename_into,
     store_error,
+    sync_folder,
 )
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
@@ -155,24 +158,42 @@ class Publishing:
         """Sync the snapshots that were prepared with `Reading.in_batch`. Raises `StoreError`."""
         self._live.sync(waiting.stored for waiting in filter(None, map(self._unsigned.waiting_for, batch)))
 
-    def take_over(self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar]) -> Prepared:
+    def take_over(
+        self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar], node: str = ""
+    ) -> Prepared:
         """Like `prepare`, for a database or a batch that this peer has written; the file becomes our copy.
 
         The version has no source, so it takes its space once, and is never released as a deleted file.
+        Given this `node`'s name, it is stored like a replica, so that programs can read it through a link.
         """
         chunk_size = CHUNK_BYTES
         facts: dict[str, Any] = {}
-        if not is_batch(name):
+        if is_jsonl_metadata(kind, metadata):
+            chunk_size = KINDS[kind].chunk_size
+            with path.open("rb") as lines:
+                facts = {"games_total": sum(1 for line in lines if line.strip())}
+        elif not is_batch(name):
             chunk_size = KINDS[kind].chunk_size
             with contextlib.closing(open_reading(path)) as database:
                 facts = dict(inspection_of(count_games(database)).facts)
         with path.open("r+b", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
             stored = self._files.adopt(path, file.fileno(), size, chunk_size)
+        if node:
+            self._make_replica(stored, ArtifactKey(kind, node, name))
         taken = SourceRead(stored, SourceRow(b"", stored.root, facts, ()))
         if displaced := self._unsigned.retain(kind, name, "", taken):
             self._unsigned.release(displaced)
         return Prepared(kind, name, size, chunk_size, stored.root, with_facts(metadata, facts), source="")
+
+    def _make_replica(self, stored: StoredFile, key: ArtifactKey) -> None:
+        layout = self._holdings.layout
+        with layout.replica_folder(*key, create=True) as (folder, base):
+            rename_into(folder, base, stored.path)
+            sync_folder(folder)
+        stored.path = layout.replica_path(*key)
+        stored.kind = StoredFileKind.REPLICA
+        stored.signature = Signature.of(stored.path.stat())
 
     def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:
         """Return whether a file is read as an SQLite database, instead of byte by byte."""

@@ -259,11 +259,6 @@ class SnapshotHelper:
         """Like `sample`, but read as much as a snapshot does. May also raise `ArtifactRefused`."""
         return self._ask({"operation": "examine", "source": str(copy.absolute())}, None)[1]
 
-    def peek(self, source: Path) -> tuple[bool, bytes]:
-        """Return whether a user's file is JSON Lines, and its sample, which is empty if it is unreadable."""
-        facts, sample = self._ask({"operation": "peek", "source": str(source.absolute())}, None)
-        return bool(facts["is_lines"]), sample
-
     def fingerprint(self, source: Path) -> bytes:
         """Cheaply compute 32 bytes that change with every commit to the database at `source`.
 

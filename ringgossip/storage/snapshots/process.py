@@ -41,7 +41,6 @@ from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.delta_writer import DeltaWriter
 from ringgossip.storage.snapshots.hash_lists import HashLists
-from ringgossip.storage.snapshots.lockless_sample import peek
 from ringgossip.storage.snapshots.locks import SHARED, lock_owner
 from ringgossip.storage.snapshots.roster import FinishedGames, Run, summarise
 from ringgossip.storage.snapshots.row_counts import count_up_to
@@ -368,13 +367,6 @@ def examine_copy(source: str) -> Answer:
     return {}, examiner.sample
 
 
-def peek_at(source: str) -> Answer:
-    """Return the format of a user's file, and its sample; no sample if it cannot be read now."""
-    with suppress(OSError, sqlite3.Error, UnicodeError):
-        return {"is_lines": is_lines(Path(source))}, peek(Path(source)).pack()
-    return {"is_lines": False}, b""
-
-
 def release_hold(source: str) -> Answer:
     """Close the connection that `hold` keeps to `source`."""
     if (known := followed.get(Path(source).resolve())) is not None:
@@ -391,7 +383,6 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
     "connection": find_connection,
     "sample": sample_copy,
     "examine": examine_copy,
-    "peek": peek_at,
     "release": release_hold,
 }
 

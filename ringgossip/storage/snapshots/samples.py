@@ -21,6 +21,7 @@ also counted (`row_counts.py`), which finds deletions between the sampled ones.
 """
 
 import contextlib
+import copy
 import fcntl
 import math
 import os
@@ -366,6 +367,9 @@ def has_any_game(database: sqlite3.Connection, sample: Sample) -> bool:
     Flags may have changed since. Where nothing else tells the games apart, an equal key is enough.
     """
     for table in sample.large_tables if sample.tables else [sample]:
+        if missing := _missing_columns(database, table):  # A migration has added or dropped them.
+            table = copy.deepcopy(table)
+            _leave_out_columns(table, missing)
         games = _reduced(table, _payload(table) or _without_flags(table))
         # Another file's name: a game in progress must not match by its key alone.
         with contextlib.suppress(sqlite3.OperationalError):  # It has another schema.
@@ -374,16 +378,10 @@ def has_any_game(database: sqlite3.Connection, sample: Sample) -> bool:
     return False
 
 
-def overlap_of_copies(old: Path, new: Path, *, by_common_columns: bool = False) -> Overlap:
-    """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`.
-
-    With `by_common_columns`, a column that only `old` has is ignored, such as one that a reader has added.
-    """
+def overlap_of_copies(old: Path, new: Path) -> Overlap:
+    """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`."""
     with open_copy(old) as earlier, open_copy(new) as later:
         sample = take_sample(earlier, "")
-        if by_common_columns:
-            for table in sample.tables or [sample]:
-                _leave_out_columns(table, _missing_columns(later, table))
         found = overlap(later, sample)
         if found is not Overlap.NONE or (sample.table, sample.key) != ("game_moves", ["rowid"]):
             return found

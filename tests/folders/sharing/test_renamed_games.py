@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from ringgossip.folders.sharing.continuations import possible_continuations
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, VersionAttributes
-from ringgossip.folders.sharing.continuations import possible_continuations
 from ringgossip.folders.sharing.successors import (
     Comparison,
     Ending,

@@ -41,15 +41,15 @@ def files(machine):
     )
 
 
+def games_in(path):
+    if path.suffix == ".jsonl":
+        return [json.loads(line)["id"] for line in path.read_text().splitlines()]
+    with closing(sqlite3.connect(f"file:{path}?immutable=1", uri=True)) as database:
+        return [game for (game,) in database.execute("SELECT game_id FROM games")]
+
+
 def games(machine):
-    found = Counter()
-    for path in (machine.work / "games" / name for name in files(machine)):
-        if path.suffix == ".jsonl":
-            found.update(json.loads(line)["id"] for line in path.read_text().splitlines())
-        else:
-            with closing(sqlite3.connect(f"file:{path}?immutable=1", uri=True)) as database:
-                found.update(game for (game,) in database.execute("SELECT game_id FROM games"))
-    return found
+    return Counter(game for name in files(machine) for game in games_in(machine.work / "games" / name))
 
 
 def listed(machine):

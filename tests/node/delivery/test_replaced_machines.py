@@ -1,7 +1,8 @@
-"""A machine is replaced under its name: its games stay where programs look for them, each once."""
+"""A machine loses its data folder, or is replaced or restored: every trainer finds each game once."""
 
 import shutil
 import sqlite3
+import zipfile
 from contextlib import closing
 from unittest.mock import patch
 
@@ -9,15 +10,21 @@ import pytest
 import trio
 
 from ringgossip.content.record import ArtifactKey
+from ringgossip.node.succession.deciding import Decider
+from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.download.lifecycle import Lifecycle
-from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import INTERVAL
 from tests.helpers.old_formats import as_format_2
-from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, play
+from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, games_in, play
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose, replace_player
-from tests.helpers.virtual.scenarios import on, problems
+from tests.helpers.virtual.scenarios import on, problems, tree
 from tests.helpers.waiting import until_async
 
 pytestmark = pytest.mark.slow
+
+ONE_COPY = {"copies": 1}
+FIRST = {"command": "start", "deliver": [GAMES]}
+NPY = b"\x93NUMPY\x01\x00\x38\x00{'descr': '|u1', 'fortran_order': False, 'shape': (1,)}\n"
+JOINED = {"command": "join", "share": [GAMES]}
 
 
 def delete_games(path, *deleted):
@@ -29,6 +36,26 @@ def delete_games(path, *deleted):
             database.executemany("DELETE FROM games WHERE game_id = ?", [(game,) for game in deleted])
 
 
+async def paths_keep_their_games(machine, *expected):
+    """Read as a loader does, until it has found these games. None may turn up at a second path."""
+    first_paths = {}
+    with trio.fail_after(60):
+        while sorted(first_paths) != sorted(expected):
+            for path in files(machine):
+                for game in games_in(machine.work / "games" / path):
+                    assert first_paths.setdefault(game, path) == path
+            await trio.sleep(0.01)
+    await finds(machine, *expected)
+    assert all(game in games_in(machine.work / "games" / path) for game, path in first_paths.items())
+
+
+def remainders(machine):
+    return [artifact for artifact in machine.peer.artifacts("games") if ".earlier-" in artifact.name]
+
+
+# --- a file that begins anew ----------------------------------------------------------------------
+
+
 @each_format
 @pytest.mark.parametrize(
     "rule", [{}, {"link": False, "by_node": False, "dedupe": True}], ids=["link", "copy"]
@@ -37,143 +64,225 @@ def test_reader_keeps_the_games_of_each_replaced_machine_until_they_are_ended(tm
     @on(a=READER | {"deliver": [GAMES | rule]}, b=PLAIN_PLAYER)
     async def story(start, a, b):
         await replace_player(start, b, a, name)
-        await finds(a, *OLD, "new")
+        await paths_keep_their_games(a, *OLD, "new")
+        assert games_in(a.work / "games" / ("" if rule else "b") / name) == OLD
         await lose(b)
         await a.stop()
         play(b, name, "newer")
         await start(a)
         await start(b)
-        await finds(a, *OLD, "new", "newer")
-        assert "games_hidden" not in problems(a)
+        await paths_keep_their_games(a, *OLD, "new", "newer")
+        assert all(path.endswith(f"/{name}") or path == name for path in files(a))
         await b.peer.withdraw(f"games/b/{name}", up_to=1)
         await finds(a, "new", "newer")
 
     story(tmp_path)
 
 
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_old_path_shows_the_old_games_while_the_decision_takes_long(start, a, b):
+    with patch.object(Succession, "_is_our_turn", return_value=False):
+        await replace_player(start, b, a, "s.db")
+        await trio.sleep(120)
+        await finds(a, *OLD)
+        with pytest.raises(TimeoutError):
+            await a.peer.wait_for_all("games", timeout=5)
+    await a.peer.wait_for_all("games", timeout=30)
+    assert set(games(a)) == {*OLD, "new"}
+
+
+@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
+async def test_reader_that_joins_after_a_replacement_gets_the_same_files(start, a, b, c):
+    await lose(c)
+    await replace_player(start, b, a, "s.db")
+    await finds(a, *OLD, "new")
+    await start(c)
+    await c.peer.wait_for_all("games")
+    assert files(c) == files(a)
+    await finds(c, *OLD, "new")
+
+
+@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
+async def test_holder_of_a_later_version_decides_again(start, a, b, c):
+    play(b, "s.db", *OLD)
+    await finds(c, *OLD)
+    await c.stop(cleanly=True)
+    play(b, "s.db", "last")
+    await finds(a, *OLD, "last")
+    await a.stop(cleanly=True)
+    await lose(b)
+    play(b, "s.db", "new")
+    await start(c)
+    await start(b)
+    await finds(c, *OLD, "new")
+    await start(a)
+    await finds(c, *OLD, "last", "new")
+    await finds(a, *OLD, "last", "new")
+    assert [remainder.origin for remainder in remainders(c)] == ["a"]
+
+
+@on(a=READER, b=PLAIN_PLAYER, c=READER)
+async def test_two_holders_that_decide_at_once_leave_one_remainder(start, a, b, c):
+    with patch.object(Succession, "_other_deciders", return_value=[]):
+        await replace_player(start, b, a, "s.jsonl")
+        await finds(a, *OLD, "new")
+        await finds(c, *OLD, "new")
+    assert len(remainders(a)) == 1 and files(a) == files(c)
+
+
+@on(a=READER, b=PLAIN_PLAYER | {"copies": 0})
+async def test_new_games_arrive_with_a_warning_if_no_node_can_decide(start, a, b):
+    with patch.object(Decider, "_compare", side_effect=OSError(28, "No space left on device")):
+        await replace_player(start, b, a, "s.db")
+        await paths_keep_their_games(a, *OLD, "new")
+        assert "games_continued" in problems(a)
+        before = files(a)
+    await until_async(lambda: remainders(a))
+    await finds(a, *OLD, "new")
+    assert files(a) == before and "games_continued" not in problems(a)
+
+
+@on(a=READER | {"deliver": [GAMES | {"match": "s.db"}], "want": []}, b=PLAIN_PLAYER, c=READER)
+async def test_rule_for_an_exact_name_matches_its_remainder(start, a, b, c):
+    await lose(a)
+    await replace_player(start, b, c, "s.db")
+    await finds(c, *OLD, "new")
+    await start(a)
+    await finds(a, *OLD, "new")
+
+
+@on(a=READER | {"deliver": [GAMES | {"once": True}]}, b=PLAIN_PLAYER)
+async def test_inbox_gets_no_file_again_that_was_taken(start, a, b):
+    play(b, "s.jsonl", *OLD)
+    await finds(a, *OLD)
+    (a.work / "games/b/s.jsonl").unlink()
+    await lose(b)
+    play(b, "s.jsonl", "new")
+    await start(b)
+    await finds(a, "new")
+
+
 @each_format
-@pytest.mark.parametrize("change", ["grown", "cleaned up", "renamed"])
-def test_lost_data_folder_doubles_no_game(tmp_path, name, change):
+@pytest.mark.parametrize("is_off", [False, True])
+def test_file_that_its_user_recreates_is_replaced(tmp_path, name, is_off):
     @on(a=READER, b=PLAIN_PLAYER)
     async def story(start, a, b):
         path = play(b, name, *OLD)
         await finds(a, *OLD)
+        if is_off:
+            await b.stop(cleanly=True)
+        path.unlink()
+        play(b, name, "new", "newer")
+        if is_off:
+            await start(b)
+        await finds(a, "new", "newer")
+
+    story(tmp_path)
+
+
+# --- a file that continues ------------------------------------------------------------------------
+
+
+@each_format
+@pytest.mark.parametrize("change", ["grown", "cleaned up", "renamed"])
+@pytest.mark.parametrize(
+    ("reader", "player"), [(READER, PLAIN_PLAYER), (FIRST, JOINED)], ids=["name", "token"]
+)
+def test_lost_data_folder_doubles_no_game(tmp_path, name, change, reader, player):
+    @on(a=reader, b=player)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        before = files(a)
         await lose(b, keeps_files=True)
-        deleted = OLD[:20] if change == "cleaned up" else []
         new = [f"new-{number}" for number in range(20)]
-        delete_games(path, *deleted)
+        if change == "cleaned up":
+            delete_games(path, *OLD[:20])
         play(b, name, *new)
         if change == "renamed":
             path.rename(path.with_stem("done"))
             play(b, name, "last")
             new.append("last")
         await start(b)
-        await finds(a, *OLD[len(deleted) :], *new)
-        await trio.sleep(2 * INTERVAL)
-        if deleted:
-            assert f"games/b/{name}@1" in problems(a)["games_hidden"]
+        if change == "grown":
+            await paths_keep_their_games(a, *OLD, *new)
+            await lose(b, keeps_files=True)
+            await start(b)
+            await trio.sleep(20)
+            new.append("last")
+            play(b, name, "last")
+            await paths_keep_their_games(a, *OLD, *new)
+            assert files(a) == before and not remainders(a)
+        await finds(a, *OLD, *new)
 
     story(tmp_path)
 
 
+@on(a=FIRST, b=JOINED)
+async def test_new_token_node_with_other_games_keeps_its_own_folder(start, a, b):
+    await replace_player(start, b, a, "s.db")
+    await paths_keep_their_games(a, *OLD, "new")
+    assert not remainders(a) and not any("+" in path for path in files(a))
+
+
 @each_format
-def test_second_path_goes_when_its_file_comes_back_under_another_name(tmp_path, name):
+def test_remainder_goes_when_its_games_come_back_on_a_late_volume(tmp_path, name):
     @on(a=READER, b=PLAIN_PLAYER)
     async def story(start, a, b):
         await replace_player(start, b, a, name)
         await finds(a, *OLD, "new")
         play(b, f"restored/{name}", *OLD[:10])
-        await finds(a, *OLD[:10], "new")
+        await finds(a, *OLD, "new")
 
     story(tmp_path)
 
 
-@on(a=READER, b=PLAIN_PLAYER)
-async def test_file_that_its_user_recreates_is_replaced(start, a, b):
-    path = play(b, "s.jsonl", *OLD)
-    await finds(a, *OLD)
-    path.unlink()
-    play(b, "s.jsonl", "new")
-    await finds(a, "new")
-    await trio.sleep(2 * INTERVAL)
-    assert "games_hidden" not in problems(a)
-
-
-@on(a=READER | {"deliver": [GAMES | {"once": True}]}, b=PLAIN_PLAYER)
-async def test_inbox_gets_no_second_path(start, a, b):
-    await replace_player(start, b, a, "s.jsonl")
-    await finds(a, "new")
-
-
-@on(a={"role": "training"}, b=PLAIN_PLAYER)
-async def test_status_names_the_games_of_a_replacement_that_no_folder_saw(start, a, b):
-    play(b, "s.db", *OLD)
-    await until_async((a.data / "replicas/games/b/s.db").exists)
-    await lose(b)
-    play(b, "s.db", "new")
+@on(
+    a={"command": "start", "deliver": [{"kind": "npz"}]},
+    b={"command": "join", "share": [{"kind": "npz"}]},
+    c={"command": "join", "share": [{"kind": "npz"}]},
+)
+async def test_file_of_another_kind_that_is_published_again_is_delivered_once(start, a, b, c):
+    for worker in (c, b):
+        (worker.work / "npz").mkdir(exist_ok=True)
+        with zipfile.ZipFile(worker.work / "npz/shard.npz", "w") as archive:
+            archive.writestr("name.npy", NPY + worker.name.encode())
+        await trio.sleep(20)
+    before = tree(a)
+    await lose(b, keeps_files=True)
     await start(b)
-    await until_async((a.data / "replicas/games/b/s.db@1").exists)
-    await a.stop(cleanly=True)
-    a.settings["deliver"] = [GAMES]
-    await start(a)
-    await finds(a, "new")
-    await trio.sleep(2 * INTERVAL)
-    [note] = (found for found in a.peer.status()["problems"] if found["code"] == "games_hidden")
-    assert "wait games s.db --origin b --version 1" in note["remedy"]
+    await trio.sleep(40)
+    assert len(before) == 2 and tree(a) == before
 
 
-@on(a=READER, b=PLAIN_PLAYER)
-async def test_reader_that_loses_its_data_folder_leaves_no_dangling_second_path(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    await lose(a, keeps_files=True)
-    await start(a)
-    await until_async(lambda: files(a) == ["b/s.db"])
+# --- a restored snapshot --------------------------------------------------------------------------
 
 
-@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER)
-async def test_copy_at_a_second_path_outlives_the_readers_data_folder(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    await b.stop()
-    await lose(a, keeps_files=True)
-    await start(a)
-    await trio.sleep(20)
-    await start(b)
-    await trio.sleep(20)
-    await finds(a, *OLD, "new")
+@each_format
+@pytest.mark.parametrize("plays_after", [0, 10], ids=["unaware", "after hearing of its later version"])
+def test_games_that_a_restored_player_has_lost_get_a_file_of_their_own(tmp_path, name, plays_after):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        snapshots = {folder: shutil.copytree(folder, f"{folder}.snapshot") for folder in (b.data, b.work)}
+        await start(b)
+        play(b, name, "later", "last")
+        await finds(a, *OLD, "later", "last")
+        await lose(b)
+        for folder, snapshot in snapshots.items():
+            shutil.copytree(snapshot, folder)
+        await start(b)
+        await trio.sleep(plays_after)
+        play(b, name, "new")
+        await finds(a, *OLD, "later", "last", "new")
+        assert games_in(a.work / "games/b" / name) == [*OLD, "new"]
+
+    story(tmp_path)
 
 
-ONE_COPY = {"copies": 1}
-
-
-@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
-async def test_reader_that_missed_the_last_games_of_a_replaced_machine_fetches_them(start, a, b, c):
-    play(b, "s.db", *OLD)
-    await finds(c, *OLD)
-    await c.stop(cleanly=True)
-    play(b, "s.db", "last")
-    await finds(a, *OLD, "last")
-    await lose(b)
-    play(b, "s.db", "new")
-    await start(b)
-    await finds(a, *OLD, "last", "new")
-    await start(c)
-    await finds(c, *OLD, "last", "new")
-    assert "games_hidden" not in problems(c)
-
-
-@on(a=READER | ONE_COPY, b=PLAIN_PLAYER | ONE_COPY, c=READER | ONE_COPY)
-async def test_reader_that_joins_after_a_replacement_names_the_hidden_games(start, a, b, c):
-    await lose(c)
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    await start(c)
-    await finds(c, "new")
-    await until_async(lambda: "games/b/s.db@1" in problems(c).get("games_hidden", ""))
-
-
-# --- a replacement's own name -----------------------------------------------------------------------
+# --- a replacement's own name ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["job/s.db", "job/s.jsonl"])
@@ -256,88 +365,24 @@ def test_replacement_receives_what_is_left_of_a_file_whose_last_version_is_lost(
     story(tmp_path)
 
 
-# --- a user's copy ----------------------------------------------------------------------------------
-
 # It shares only its jobs, so no record describes another file in its folder.
 JOB_TRAINER = READER | {"share": [GAMES | {"match": "job/*"}]}
 
 
-def put(machine, name, content):
-    (path := machine.work / "games" / name).parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(content)
-    return path
-
-
 @each_format
-def test_replacement_receives_its_games_only_while_the_user_has_no_copy(tmp_path, name):
-    @on(a=READER, b=JOB_TRAINER)
+def test_replacement_gets_no_file_that_was_merged_from_games_which_it_has(tmp_path, name):
+    @on(a=PLAIN_PLAYER, b=JOB_TRAINER)
     async def story(start, a, b):
-        content = play(b, f"job/{name}", *OLD).read_bytes()
-        await finds(a, *OLD)
+        play(a, name, *OLD)
+        play(b, f"job/all-{name}", *OLD, "evaluation")
+        play(b, f"job/own-{name}", "own")
+        await until_async(lambda: len(list(a.data.glob("replicas/games/b/job/*"))) == 2)
         await lose(b)
-        copy = put(b, f"rescued/old-{name}", content)
         await start(b)
-        for _ in range(30):
-            await trio.sleep(0.5)
-            assert files(b) == [f"rescued/old-{name}"]
-        copy.unlink()
-        await finds(b, *OLD)
-        put(b, f"later-{name}", content)
-        play(b, f"later-{name}", "appended")
-        await finds(b, *OLD, "appended")
+        await b.peer.wait_for_all("games")
+        await finds(b, *OLD, "own")
 
     story(tmp_path)
-
-
-@on(a=READER, b=PLAIN_PLAYER)
-async def test_readers_second_path_returns_when_the_users_copy_goes(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    copy = put(a, "copy.db", (a.data / "replicas/games/b/s.db@1").read_bytes())
-    await finds(a, *OLD, "new")
-    await a.stop(cleanly=True)
-    copy.unlink()
-    await start(a)
-    await finds(a, *OLD, "new")
-
-
-@on(a=READER, b=PLAIN_PLAYER)
-async def test_users_link_to_a_second_path_is_no_copy(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    [second] = (a.work / "games").rglob("*.earlier-*.db")
-    (link := a.work / "games/latest").symlink_to(second)
-    for _ in range(30):
-        await trio.sleep(0.5)
-        assert link.exists()
-
-
-@on(a=READER, b=JOB_TRAINER)
-async def test_users_copy_counts_although_all_its_games_are_in_the_wal(start, a, b):
-    path = play(b, "job/s.db")
-    with closing(sqlite3.connect(path)) as database:
-        with database:
-            database.executemany("INSERT INTO games VALUES(?)", [(game,) for game in OLD])
-        killed = {suffix: path.with_name(f"s.db{suffix}").read_bytes() for suffix in ("", "-wal")}
-    await finds(a, *OLD)
-    await lose(b)
-    for suffix, content in killed.items():
-        put(b, f"old.db{suffix}", content)
-    await start(b)
-    await trio.sleep(15)
-    assert files(b) == ["old.db"]
-
-
-@on(a=READER, b=PLAIN_PLAYER)
-async def test_second_path_stays_beside_an_excerpt_and_a_backup(start, a, b):
-    await replace_player(start, b, a, "s.jsonl")
-    await finds(a, *OLD, "new")
-    [second] = (a.work / "games").rglob("*.earlier-*.jsonl")
-    put(a, "old.jsonl.bak", second.read_bytes())
-    play(a, "holdout.jsonl", *OLD[:3])
-    for _ in range(30):
-        await trio.sleep(0.5)
-        assert second.exists()
 
 
 @on(a=READER, b=JOB_TRAINER)
@@ -360,101 +405,7 @@ async def test_trainer_that_was_replaced_before_the_upgrade_gets_no_games_of_its
     assert files(b) == ["all.db"]
 
 
-# --- second_paths: false --------------------------------------------------------------------------
-
-WITHOUT = {"second_paths": False}
-
-
-async def switch_off(start, machine):
-    await machine.stop(cleanly=True)
-    machine.settings["deliver"] = [rule | WITHOUT for rule in machine.settings["deliver"]]
-    await start(machine)
-
-
-@on(a=READER | {"deliver": [GAMES | WITHOUT]}, b=TRAINER | {"deliver": [GAMES | WITHOUT]})
-async def test_rule_without_second_paths_delivers_only_the_new_file(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, "new")
-    await finds(b, "new")
-
-
-@pytest.mark.parametrize("link", [True, False])
-def test_switching_second_paths_off_removes_them(tmp_path, link):
-    @on(a=READER | {"deliver": [GAMES | {"link": link}]}, b=PLAIN_PLAYER)
-    async def story(start, a, b):
-        await replace_player(start, b, a, "s.db")
-        await finds(a, *OLD, "new")
-        await switch_off(start, a)
-        await finds(a, "new")
-        assert (a.data / "replicas/games/b/s.db@1").exists()
-
-    story(tmp_path)
-
-
-@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER)
-async def test_switching_second_paths_off_spares_a_changed_copy(start, a, b):
-    await replace_player(start, b, a, "s.jsonl")
-    await finds(a, *OLD, "new")
-    play(a, next(name for name in files(a) if "earlier" in name), "mine")
-    await switch_off(start, a)
-    await finds(a, *OLD, "mine", "new")
-
-
-@on(a=READER | {"deliver": [GAMES | {"link": False}]}, b=PLAIN_PLAYER | {"copies": 0})
-async def test_switching_second_paths_off_spares_the_last_copy(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    await lose(a, keeps_files=True)
-    await start(a)
-    await switch_off(start, a)
-    await trio.sleep(20)
-    await finds(a, *OLD, "new")
-
-
 # --- what `status` names --------------------------------------------------------------------------
-
-
-@each_format
-@pytest.mark.parametrize("plays_after", [0, 10], ids=["unaware", "after hearing of its later version"])
-def test_status_names_the_games_that_a_restored_player_has_lost(tmp_path, name, plays_after):
-    @on(a=READER, b=PLAIN_PLAYER)
-    async def story(start, a, b):
-        play(b, name, *OLD)
-        await finds(a, *OLD)
-        await b.stop(cleanly=True)
-        snapshots = {folder: shutil.copytree(folder, f"{folder}.snapshot") for folder in (b.data, b.work)}
-        await start(b)
-        play(b, name, "later")
-        await finds(a, *OLD, "later")
-        await lose(b)
-        for folder, snapshot in snapshots.items():
-            shutil.copytree(snapshot, folder)
-        await start(b)
-        await trio.sleep(plays_after)
-        play(b, name, "new")
-        await finds(a, *OLD, "new")
-        await trio.sleep(2 * INTERVAL)
-        [note] = (found for found in a.peer.status()["problems"] if found["code"] == "games_hidden")
-        assert f"wait games {name} --origin b --version 2" in note["remedy"]
-
-    story(tmp_path)
-
-
-@each_format
-def test_file_that_was_recreated_while_its_peer_was_off_is_no_restore(tmp_path, name):
-    @on(a=READER, b=PLAIN_PLAYER)
-    async def story(start, a, b):
-        path = play(b, name, *OLD)
-        await finds(a, *OLD)
-        await b.stop(cleanly=True)
-        path.unlink()
-        play(b, name, "new", "newer")
-        await start(b)
-        await finds(a, "new", "newer")
-        await trio.sleep(2 * INTERVAL)
-        assert "games_hidden" not in problems(a)
-
-    story(tmp_path)
 
 
 @pytest.mark.parametrize(("newest", "is_exceeded"), [(2, True), (3, False)])

@@ -1,0 +1,97 @@
+"""Find the pairs of files that need a decision (`content/successions.py`), by their records alone."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from ringgossip._base.remainder_names import source_name
+from ringgossip.content.extracts import is_extract
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.successions import author_of, decision_in, file_id, is_written_after, sequence_of
+from ringgossip.protocol.peer.queries import Queries
+
+# A container is killed, and joins again at once. For this many seconds its old node may still seem alive.
+_DETECTION_SECONDS: Final = 15.0
+_CLOCK_DOUBT: Final = 5000  # milliseconds
+
+
+def has_games(record: Record) -> bool:
+    """Return whether a version is a file with games that its author has neither renamed nor emptied."""
+    if record.kind != "games" or record.is_folder or is_extract(record.key) or record.attrs.renamed:
+        return False
+    return record.size > 0 and record.metadata.get("games_total") != 0
+
+
+def is_gone(query: Queries, node: str) -> bool:
+    """Return whether a node is no running member."""
+    peer = query.peer_named(node)
+    member = None if peer is None else query.member(peer)
+    return node != query.name and (member is None or not member.is_live)
+
+
+def may_be_gone(query: Queries, earlier: Record, later: Record, now: float) -> bool:
+    """Return whether the author of `earlier` may have just come back under a new name, that of `later`."""
+    began_at = later.attrs.began_at or later.attrs.published_at
+    signers = map(query.certificate, (earlier.signer, later.signer))
+    are_by_token = all(signer is not None and signer.grant is not None for signer in signers)
+    return are_by_token and abs(query.wall(now) - began_at / 1000) < _DETECTION_SECONDS
+
+
+def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
+    """Map the last version of each earlier file among those of one artifact to the first of the next file."""
+    pairs = {}
+    ordered = sorted(versions, key=lambda record: record.sequence)
+    began = [record.attrs.began_at for record in ordered]
+    for at, heir in enumerate(ordered):
+        if not at or not began[at] or began[at] in began[:at]:
+            continue
+        # A restored author may have published for a while before it heard of the versions that it had lost.
+        lost = [
+            record
+            for record in ordered[:at]
+            if record.attrs.began_at == began[at - 1]
+            if record.store != heir.store or record.attrs.resumed_at < began[at]
+        ]
+        if lost:
+            pairs[lost[-1]] = heir
+    return pairs
+
+
+def may_continue(earlier: Record, heir: Record) -> bool:
+    """Return whether a file of another artifact has begun late enough to be the heir of `earlier`."""
+    if heir.key == earlier.key or heir.is_jsonl != earlier.is_jsonl or decision_in(heir) is not None:
+        return False
+    if decision := decision_in(earlier):
+        return heir.attrs.began_at >= decision.heir_began_at
+    began_at = heir.attrs.began_at
+    return began_at > earlier.attrs.began_at and not is_written_after(earlier, began_at + _CLOCK_DOUBT)
+
+
+def may_be_renamed(query: Queries, earlier: Record, heir: Record) -> bool:
+    """Like `may_continue`, for another name. A trainer's merged database is no heir of its sources."""
+    are_workers = query.is_by_worker(earlier) and query.is_by_worker(heir)
+    return (are_workers or heir.origin == author_of(earlier)) and may_continue(earlier, heir)
+
+
+def needs_decision(query: Queries, earlier: Record, heir: Record, now: float) -> bool:
+    """Return whether a version that is left behind has games that no decision accounts for."""
+    if not has_games(earlier) or query.version_state(earlier) or query.version_state(heir):
+        return False
+    if query.source_state(earlier) or query.successions.is_outranked(earlier):
+        return False
+    if (found := query.successions.about(earlier.name, file_id(earlier))) is None:
+        return True
+    record, decision = found
+    if decision.heir != file_id(heir):
+        return False
+    if decision.sequence < sequence_of(earlier):
+        return True  # Its signer had missed the last games.
+    return not query.unlisted(record) and query.is_gone_for_good(record.origin, now) and query.is_lost(record)
+
+
+def files_named(query: Queries, name: str) -> list[ArtifactKey]:
+    """Return the artifacts of games with this name, and their remainders."""
+    name = source_name(name)
+    return [
+        *(record.key for record in query.namesakes("games", name)),
+        *query.successions.by_name.get(name, ()),
+    ]

@@ -1,0 +1,109 @@
+"""Compare an earlier file with its heir, and sign the decision with its remainder."""
+
+import math
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip._base.remainder_names import remainder_name, source_name
+from ringgossip.collecting.remainders import (
+    Lacks,
+    copy_whole,
+    write_database_remainder,
+    write_lines_remainder,
+)
+from ringgossip.content.record import EPOCH, Record, Scalar, without_epoch
+from ringgossip.content.successions import DECISION, decide, digest, file_id
+from ringgossip.node.engine import Engine
+from ringgossip.node.extracting import read_verified, watched
+from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.node.succession.overlaps import games_in, overlap
+from ringgossip.storage.files.disk import free_bytes, only
+
+_MAX_KEPT_METADATA: Final = 250  # bytes of the source's, which leave room for the decision
+
+
+def name_of_decision(earlier: Record, text: str = "") -> str:
+    """Return the name under which we sign a decision."""
+    return remainder_name(source_name(earlier.name), digest(text))
+
+
+class Decider:
+    """Makes one decision at a time."""
+
+    def __init__(self, engine: Engine, publisher: Publisher) -> None:
+        self._engine = engine
+        self._query = engine.core.query
+        self._store = engine.store
+        self._publisher = publisher
+
+    async def decide(self, earlier: Record, heir: Record) -> bool:
+        """Sign a decision; return False if the files have nothing to do with each other.
+
+        Raises `OSError`, `sqlite3.Error`, `UnicodeError` and `RinggossipError`.
+        """
+        engine, target = self._engine, self._store.temporary_path()
+        before = self._query.successions.about(earlier.name, file_id(earlier))
+        engine.core.retain(heir, is_retained=True)
+        try:
+            lacks = await read_verified(
+                engine, (earlier, heir), partial(self._compare, earlier, heir, target)
+            )
+            if lacks is Lacks.ALL and earlier.key != heir.key:
+                return False
+            if (
+                self._query.successions.about(earlier.name, file_id(earlier)) == before
+            ):  # No holder was faster.
+                await self._sign(earlier, heir, lacks, target, attempt=before[1].attempt + 1 if before else 0)
+            return True
+        finally:
+            engine.core.retain(heir, is_retained=False)
+            with suppress(OSError), trio.CancelScope(shield=True):
+                engine.pools.chores.submit(partial(target.unlink, missing_ok=True), _nothing, _nothing)
+
+    def _compare(self, earlier: Record, heir: Record, target: Path) -> Lacks:
+        """Write the remainder, if one is needed. Blocks."""
+        target.unlink(missing_ok=True)
+        room = free_bytes(self._store.data) // 2
+        stop = self._engine.copies.stop.is_set
+        with watched(self._store, earlier) as old, watched(self._store, heir) as new:
+            lacks = Lacks.ALL
+            if earlier.is_jsonl and heir.is_jsonl:
+                lacks = write_lines_remainder(old.opened, new.opened, target, room=room, stop=stop)
+            elif not (earlier.is_jsonl or heir.is_jsonl):
+                samples = games_in(old.path, is_jsonl=False), games_in(new.path, is_jsonl=False)
+                if overlap(*samples, is_same_name=True):  # That spares reading an unrelated file.
+                    lacks = write_database_remainder(old.path, new.path, target, room=room, stop=stop)
+            for file in (old, new):
+                file.require(file.path.stat())  # So SQLite has opened the files that we watch.
+            if lacks is Lacks.ALL and earlier.key == heir.key:
+                copy_whole(old.opened, self._store.header_of(earlier), target, room=room)
+        return lacks
+
+    async def _sign(self, earlier: Record, heir: Record, lacks: Lacks, file: Path, attempt: int) -> None:
+        engine = self._engine
+        decision = decide(earlier, heir, shares_games=lacks is not Lacks.ALL, attempt=attempt)
+        name = name_of_decision(earlier, decision.text)
+        if lacks is Lacks.NONE:
+            await self._publisher.state(earlier.kind, name, {DECISION: decision.text})
+            log.info("%s has all games of %s@%d", heir.key.text, earlier.key.text, earlier.sequence)
+            return
+        metadata: dict[str, Scalar] = {}
+        if len(earlier.packed_metadata) <= _MAX_KEPT_METADATA:  # Filters select games by it.
+            metadata = without_epoch(earlier.metadata)
+        metadata[DECISION] = decision.text
+        if earlier.is_jsonl:
+            metadata[EPOCH] = decision.remainder
+        wall = self._query.wall(trio.current_time())
+        lifetime = earlier.expires_at and max(1, int(earlier.expires_at - wall))
+        what = Publication(earlier.kind, file, name, metadata, lifetime=lifetime, is_temporary=True)
+        published, _ = only(await self._publisher.publish([what], engine.pools.publishers, math.inf))
+        log.info("%s has the games that only %s had", published.record.key.text, earlier.key.text)
+
+
+def _nothing(_: object) -> None:
+    pass

@@ -1,0 +1,108 @@
+"""Choose which files of an earlier machine of our name this one gets delivered.
+
+It gets those that it would share, except any that its programs would then find twice: one that is in a
+shared folder and is about to be published again, and one that was merged from games that are delivered here.
+"""
+
+import heapq
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from ringgossip._base.passes import rest_after
+from ringgossip._base.remainder_names import source_name
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.successions import author_of, decision_in
+from ringgossip.folders.delivery.heirs import has_games
+from ringgossip.folders.delivery.replaced import Verdict
+from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.selection import selection_of
+from ringgossip.node.succession.overlaps import UNREADABLE, Samples
+
+_MAX_WAIT: Final = 120.0  # seconds for the downloads of the other nodes' files. Growing files never end them.
+_POLL: Final = 0.5
+_MAX_SOURCES: Final = 2000  # the largest files of other nodes, whose samples are compared
+_MAX_SEARCHED: Final = 20  # the largest files on both sides, which are also searched for each other's samples
+
+
+def _largest(records: Iterable[Record], count: int) -> list[Record]:
+    return heapq.nlargest(count, records, key=lambda record: record.size)
+
+
+class OwnFiles:
+    """Judges each such version once."""
+
+    def __init__(self, engine: Engine, samples: Samples, mark: Callable[[ArtifactKey], None]) -> None:
+        self._engine = engine
+        self._query = engine.core.query
+        self._samples = samples
+        self._mark = mark
+        self._verdicts: dict[Record, Verdict] = {}
+        self._asked: dict[Record, None] = {}
+        self._wake = trio.Event()
+
+    def verdict(self, record: Record) -> Verdict:
+        """Return whether to deliver a version. After `WAIT`, its artifact is marked once that is known."""
+        if self._engine.store.hides_own_games or record.attrs.has_offloaded_games:
+            return Verdict.SKIP
+        if not self._shared_paths(record) or not has_games(record):
+            return Verdict.SKIP
+        if record not in self._verdicts and self._query.holds(record):
+            self._asked[record] = None
+            self._wake.set()
+        return self._verdicts.get(record, Verdict.WAIT)
+
+    def _shared_paths(self, record: Record) -> list[Path]:
+        name = source_name(record.name)
+        shares = (share for share in self._engine.config.share if share.kind == record.kind)
+        return [share.folder / name for share in shares if selection_of(share).selects(name)]
+
+    async def run(self) -> None:
+        """Judge until cancelled."""
+        query = self._query
+        while True:
+            await self._wake.wait()
+            with trio.move_on_after(_MAX_WAIT):
+                await trio.sleep(_POLL)
+                while query.is_comparing() or any(map(self._is_coming, query.listed("games"))):
+                    await trio.sleep(_POLL + rest_after(query.catalog_size()) / 100)
+            self._wake = trio.Event()
+            asked, self._asked = list(self._asked), {}
+            held = (record for record in query.all_visible() if has_games(record))
+            sources = _largest(filter(self._is_delivered, held), _MAX_SOURCES)
+            largest = _largest(asked, _MAX_SEARCHED)
+            for record in asked:
+                is_double = await self._is_double(record, sources, is_searched=record in largest)
+                self._verdicts[record] = Verdict.SKIP if is_double else Verdict.DELIVER
+                self._mark(record.key)
+
+    def _is_delivered(self, record: Record) -> bool:
+        if author_of(record) == self._query.name or self._query.is_replaced(record):
+            return False
+        rules = self._engine.config.deliver
+        return self._query.is_current_name(record.key) and any(
+            rule.matches(record.kind, record.name) for rule in rules
+        )
+
+    def _is_coming(self, record: Record) -> bool:
+        query = self._query
+        if query.visible(record.key) is not None or not self._is_delivered(record):
+            return False
+        return bool(query.our_verdict(record)) and not query.is_lost(record)
+
+    async def _is_double(self, record: Record, sources: list[Record], *, is_searched: bool) -> bool:
+        paths = [] if decision_in(record) else self._shared_paths(record)
+        if await self._engine.pools.folders.call(partial(any, map(os.path.isfile, paths))):
+            return True
+        for rank, source in enumerate(sources):
+            if source.is_jsonl and source.name == record.name:
+                continue  # It may be an old copy of only the first lines.
+            with suppress(*UNREADABLE):
+                if await self._samples.overlap(record, source, searches=is_searched and rank < _MAX_SEARCHED):
+                    return True
+        return False

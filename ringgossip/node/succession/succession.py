@@ -1,0 +1,441 @@
+"""Find the files of games that need a decision, hold their heirs back, and decide when it is our turn.
+
+The holders of an earlier file take turns, so that usually only one reads it. If two decide all the same,
+`content/successions.py` picks one decision, and the signer of the other ends it.
+"""
+
+import heapq
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip._base.passes import rest_after
+from ringgossip._base.remainder_names import source_name
+from ringgossip.collecting.faults import describe
+from ringgossip.content.record import EPOCH, ArtifactKey, Record, VersionAttributes
+from ringgossip.content.successions import author_of, decision_in, file_id
+from ringgossip.errors import RinggossipError
+from ringgossip.events import ArtifactCompleted, Event
+from ringgossip.folders.delivery.heirs import (
+    files_named,
+    has_games,
+    is_gone,
+    left_behind,
+    may_be_gone,
+    may_be_renamed,
+    may_continue,
+    needs_decision,
+)
+from ringgossip.folders.delivery.replaced import Verdict
+from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import allows
+from ringgossip.node.engine import Engine
+from ringgossip.node.polling import next_tick
+from ringgossip.node.publisher import Publisher
+from ringgossip.node.succession.deciding import Decider, name_of_decision
+from ringgossip.node.succession.overlaps import UNREADABLE, Samples
+from ringgossip.node.succession.own_files import OwnFiles
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.requests.answers import VersionsRequest
+
+_POLL: Final = 0.25
+_SCAN_INTERVAL: Final = 5.0
+_FIRST_TURN: Final = 0.5  # seconds in which the holders hear of each other's copies
+_TURN: Final = 3.0  # seconds for each holder before us, and the time to read the file at this rate:
+_BYTES_PER_SECOND: Final = 20e6
+_MAX_TURNS: Final = 10  # After these, a node that cannot decide stops waiting for the others.
+_RETRY: Final = 60.0  # seconds after a first failure; it doubles
+_SEARCHED: Final = 3  # the last files of a name before an heir, in which its samples are looked up
+_MAX_SCANNED: Final = 2000  # the latest files of lost data folders, and later ones, compared across names
+
+
+@dataclass(slots=True)
+class _Pair:
+    """An earlier file that awaits its decision."""
+
+    earlier: Record
+    heir: Record
+    since: float
+    overlaps: bool  # by their samples; True if unknown
+    is_certain: bool = True  # False while the earlier file's author seems alive
+    failure: str = ""
+    failures: int = 0
+    retry_at: float = 0.0
+
+    @property
+    def turn(self) -> float:
+        return _TURN + self.earlier.size / _BYTES_PER_SECOND
+
+
+class Succession:
+    """The driver of one peer. `mark` schedules a check of an artifact's deliveries."""
+
+    def __init__(self, engine: Engine, publisher: Publisher, mark: Callable[[ArtifactKey], None]) -> None:
+        self._engine = engine
+        self._query = engine.core.query
+        self._mark = mark
+        self._decider = Decider(engine, publisher)
+        self._samples = Samples(engine)
+        self._own_files = OwnFiles(engine, self._samples, mark)
+        self._pairs: dict[Record, _Pair] = {}  # by their earlier versions, which we retain
+        self._renamed: dict[Record, list[ArtifactKey]] = {}  # possible heirs of other names
+        self._unrelated: set[tuple[Record, str]] = set()  # an earlier version, and the `file_id` of no heir
+        self._elsewhere: dict[ArtifactKey, tuple[int, list[Record]]] = {}  # `began_at`, and others' versions
+        self._dirty: dict[str, None] = {}  # names
+        self._held_back: dict[ArtifactKey, None] = {}
+        self._followed: dict[str, list[Record]] = {}  # the decisions of each name, as last seen
+        self._followed_changes = -1
+        self._wake = trio.Event()
+        engine.events.subscribe(self._hear)
+
+    # --- for delivery folders ---------------------------------------------------------------------
+
+    def verdict(self, record: Record) -> Verdict:
+        """Return whether a file may get its first path. After `WAIT`, it is marked once that has changed."""
+        verdict = self._verdict(record)
+        if verdict is Verdict.WAIT:
+            self._held_back[record.key] = None
+            self._wake.set()
+        elif author_of(record) == self._query.name:
+            return self._own_files.verdict(record)
+        return verdict
+
+    def _verdict(self, record: Record) -> Verdict:
+        query = self._query
+        if query.is_comparing() and not query.contacts().has_compared and record.attrs.began_at:
+            return Verdict.WAIT  # The decision about it may be on its way.
+        if query.is_bucket_loading() and record.attrs.began_at and not query.contacts().has_read_bucket:
+            return Verdict.WAIT
+        if self._needs_lookup(record) or any(map(self._is_unexamined, self._candidates_with(record))):
+            self._dirty[source_name(record.name)] = None
+            return Verdict.WAIT
+        verdict = Verdict.DELIVER
+        for pair in self._pairs.values():
+            if file_id(record) not in (file_id(pair.earlier), file_id(pair.heir)) or not self._is_open(pair):
+                continue
+            if self._is_expected(pair):
+                return Verdict.WAIT
+            if not pair.overlaps and file_id(record) == file_id(pair.heir):
+                verdict = Verdict.APART
+        return verdict
+
+    def has_pair(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact's file is an heir that awaits a decision."""
+        return any(pair.heir.key == key for pair in self._pairs.values())
+
+    def problems(self) -> list[Problem]:
+        """Return a warning if a decision is overdue."""
+        for pair in self._pairs.values():
+            if self._is_open(pair) and not self._is_expected(pair):
+                earlier = f"{pair.earlier.key.text}@{pair.earlier.sequence}"
+                why = pair.failure or "no node that holds both may publish games of that name"
+                text = f"games of {earlier} may be missing or count twice beside {pair.heir.key.text}: {why}"
+                return [
+                    problem("games_continued", text, "correct that on one holder, which then sorts them out")
+                ]
+        return []
+
+    # --- finding pairs ----------------------------------------------------------------------------
+
+    def _hear(self, event: Event) -> None:
+        if isinstance(event, ArtifactCompleted) and event.artifact.startswith("games/"):
+            record = self._query.visible(ArtifactKey.of_text(event.artifact))
+            if record is not None and self._same_key_pairs(record.key):
+                self._dirty[record.name] = None
+                self._wake.set()
+
+    def _same_key_pairs(self, key: ArtifactKey) -> list[tuple[Record, Record]]:
+        versions = dict.fromkeys((*self._query.claimed_versions(key), *self._elsewhere.get(key, (0, []))[1]))
+        pairs = left_behind(versions).items() if len(versions) > 1 else ()
+        return [pair for pair in pairs if needs_decision(self._query, *pair, trio.current_time())]
+
+    def _held_named(self, name: str) -> list[Record]:
+        held = filter(None, map(self._query.visible, files_named(self._query, name)))
+        return [record for record in held if has_games(record)]
+
+    def _may_be_heir(self, earlier: Record, heir: Record) -> bool:
+        """For the files of two artifacts."""
+        query, now = self._query, trio.current_time()
+        if not may_continue(earlier, heir) or not needs_decision(query, earlier, heir, now):
+            return False
+        return self._is_orphan(earlier) or may_be_gone(query, earlier, heir, now)
+
+    def _is_orphan(self, record: Record) -> bool:
+        if is_gone(self._query, record.origin) or decision_in(record) or record in self._renamed:
+            return True
+        return self._query.successions.about(record.name, file_id(record)) is not None
+
+    def _candidates_with(self, record: Record) -> Iterator[tuple[Record, Record]]:
+        """Yield the pairs of one name that a version may be part of, the earlier file first."""
+        yield from self._same_key_pairs(record.key)
+        for other in self._held_named(record.name):
+            for pair in (other, record), (record, other):
+                if other.root != record.root and self._may_be_heir(*pair):
+                    yield pair
+
+    def _is_unexamined(self, candidates: tuple[Record, Record]) -> bool:
+        earlier, heir = candidates
+        return earlier not in self._pairs and (earlier, _state_of(heir)) not in self._unrelated
+
+    def _needs_lookup(self, record: Record) -> bool:
+        """The catalog lists only the newest version, so other holders must tell us of earlier files."""
+        began_at = record.attrs.began_at
+        if not began_at or self._elsewhere.get(record.key, (0, []))[0] == began_at:
+            return False
+        return bool(self._query.earlier_files_elsewhere(record.key))
+
+    async def _look_up(self, record: Record) -> None:
+        found = []
+        with suppress(RinggossipError):  # They decide all the same.
+            found = await self._engine.request(VersionsRequest(record.kind, record.name, record.origin))
+        earlier = [version for version, _ in found if version.attrs.began_at != record.attrs.began_at]
+        self._elsewhere[record.key] = record.attrs.began_at, earlier
+
+    async def _examine(self, name: str) -> None:
+        """Bring the pairs of the files of one name up to date."""
+        found: dict[Record, tuple[Record, bool]] = {}
+        for key in files_named(self._query, name):
+            visible = self._query.visible(key)
+            if visible is not None and key in self._held_back and self._needs_lookup(visible):
+                await self._look_up(visible)
+            for earlier, heir in self._same_key_pairs(key):
+                self._note(earlier, heir, overlaps=True)  # at once, so that it is retained
+                found[earlier] = heir, await self._overlaps(earlier, heir, searches=True) is not False
+        held = self._held_named(name)
+        for earlier in held:
+            if (other := await self._heir_among(earlier, held)) is not None:
+                found[earlier] = other, True
+        for earlier in [earlier for earlier in self._pairs if source_name(earlier.name) == name]:
+            if earlier not in found:
+                self._forget(earlier)
+        for earlier, (heir, overlaps) in found.items():
+            self._note(earlier, heir, overlaps=overlaps)
+
+    async def _heir_among(self, earlier: Record, named: list[Record]) -> Record | None:
+        """Return the first later file of another artifact that has any of a file's games."""
+        renamed = filter(None, map(self._query.visible, self._renamed.get(earlier, ())))
+        heirs = [heir for heir in (*named, *renamed) if self._may_be_heir(earlier, heir)]
+        related = []
+        for heir in sorted(heirs, key=lambda heir: heir.attrs.began_at):
+            if (earlier, _state_of(heir)) in self._unrelated:
+                continue
+            between = (
+                earlier.attrs.published_at < other.attrs.published_at < heir.attrs.began_at for other in named
+            )
+            if heir.root == earlier.root or await self._overlaps(
+                earlier, heir, searches=sum(between) < _SEARCHED
+            ):
+                related.append(heir)
+            else:
+                self._unrelated.add((earlier, _state_of(heir)))
+        # Twins need no decision (`folders/delivery/twins.py`), until a third file continues both.
+        are_twins = all((heir.root, heir.name) == (earlier.root, earlier.name) for heir in related)
+        return None if are_twins else related[0]
+
+    async def _overlaps(self, earlier: Record, heir: Record, *, searches: bool) -> bool | None:
+        """Compare samples; None if we cannot read both."""
+        with suppress(*UNREADABLE):
+            return await self._samples.overlap(earlier, heir, searches=searches)
+        newer = self._query.visible(heir.key)  # A growing file may have moved on meanwhile.
+        is_superseded = newer is not None and newer != heir and file_id(newer) == file_id(heir)
+        return await self._overlaps(earlier, newer, searches=searches) if newer and is_superseded else None
+
+    def _note(self, earlier: Record, heir: Record, *, overlaps: bool) -> None:
+        if earlier not in self._pairs:
+            self._engine.core.retain(earlier, is_retained=True)
+            self._pairs[earlier] = _Pair(earlier, heir, trio.current_time(), overlaps)
+        pair = self._pairs[earlier]
+        pair.heir = heir
+        pair.overlaps = overlaps
+        pair.is_certain = earlier.key == heir.key or self._is_orphan(earlier)
+
+    def _forget(self, earlier: Record) -> None:
+        if (pair := self._pairs.pop(earlier, None)) is not None:
+            self._engine.core.retain(earlier, is_retained=False)
+            self._mark(pair.heir.key)
+
+    async def _scan(self) -> None:
+        """Find the names to examine, and the heirs that have other names than their earlier files."""
+        query = self._query
+        held = sorted(query.all_visible(), key=lambda record: record.attrs.published_at)
+        held = [record for record in held if record.kind == "games"]
+        stores = {record.origin: record.store for record in held}  # each node's latest data folder
+        gone = {node for node in stores if is_gone(query, node)}
+        self._dirty |= {
+            record.name: None for record in query.predecessors() if self._same_key_pairs(record.key)
+        }
+        lost = [
+            record
+            for record in held
+            if record.origin in gone or record.store != stores[record.origin] or decision_in(record)
+        ]
+        orphans = [
+            record for record in lost[-_MAX_SCANNED:] if has_games(record) and not query.is_replaced(record)
+        ]
+        self._dirty |= {
+            source_name(record.name): None for record in orphans if files_named(query, record.name)[1:]
+        }
+        self._renamed = await self._find_renamed(orphans, held) if orphans else {}
+        self._dirty |= {source_name(record.name): None for record in self._renamed}
+        self._unrelated = {pair for pair in self._unrelated if query.holds(pair[0])}
+
+    async def _find_renamed(
+        self, orphans: list[Record], held: list[Record]
+    ) -> dict[Record, list[ArtifactKey]]:
+        query = self._query
+        authors = {author_of(record) for record in orphans}
+        has_worker = any(map(query.is_by_worker, orphans))
+        began_at = min(0 if decision_in(record) else record.attrs.began_at for record in orphans)
+        later = (record for record in held if record.attrs.began_at > began_at and has_games(record))
+        heirs = [
+            heir for heir in later if heir.origin in authors or (has_worker and query.is_by_worker(heir))
+        ]
+        by_mark: dict[int, list[Record]] = {}
+        for heir in heapq.nlargest(_MAX_SCANNED, heirs, key=lambda record: record.attrs.began_at):
+            for mark in await self._samples.marks(heir):
+                by_mark.setdefault(mark, []).append(heir)
+        found = {}
+        for earlier in orphans if by_mark else ():
+            alike = (heir for mark in await self._samples.marks(earlier) for heir in by_mark.get(mark, ()))
+            others = [heir for heir in dict.fromkeys(alike) if heir.name != source_name(earlier.name)]
+            if keys := [heir.key for heir in others if may_be_renamed(query, earlier, heir)]:
+                found[earlier] = keys
+        return found
+
+    # --- deciding ---------------------------------------------------------------------------------
+
+    def _is_open(self, pair: _Pair) -> bool:
+        return needs_decision(self._query, pair.earlier, pair.heir, trio.current_time())
+
+    def _other_deciders(self, pair: _Pair) -> list[PeerId]:
+        """Return the other living holders of the earlier file that may sign. An author has no plain copy."""
+        name = name_of_decision(pair.earlier)
+        certificates = filter(None, map(self._query.certificate, self._query.living_holders(pair.earlier)))
+        others = (
+            holder for holder in certificates if holder.name not in (self._query.name, pair.heir.origin)
+        )
+        return [holder.peer_id for holder in others if allows(holder.may, pair.earlier.kind, name)]
+
+    def _may_sign(self, pair: _Pair) -> bool:
+        is_leaving = self._query.is_draining() or self._query.is_drained()
+        return self._query.may_publish(pair.earlier.kind, name_of_decision(pair.earlier)) and not is_leaving
+
+    def _can_decide(self, pair: _Pair) -> bool:
+        has_files = all(map(self._engine.store.path_of, (pair.earlier, pair.heir)))
+        return has_files and self._may_sign(pair)
+
+    def _is_expected(self, pair: _Pair) -> bool:
+        """Return whether a decision is still to be expected."""
+        if self._can_decide(pair) and not pair.failure:
+            return True
+        is_overdue = trio.current_time() > pair.since + _MAX_TURNS * pair.turn
+        is_starting = trio.current_time() < pair.since + _TURN  # Holders have yet to announce their copies.
+        return is_starting or (bool(self._other_deciders(pair)) and not is_overdue)
+
+    def _is_our_turn(self, pair: _Pair) -> bool:
+        now = trio.current_time()
+        if not pair.is_certain or now < pair.retry_at or not self._is_open(pair) or not self._may_sign(pair):
+            return False
+        if self._query.is_comparing() and not self._query.contacts().has_compared:
+            return False
+        others = self._other_deciders(pair)
+        holds = self._query.holds(pair.earlier)
+        before_us = [peer for peer in others if peer < self._engine.core.me or not holds]
+        if now < pair.since + _FIRST_TURN + min(len(before_us), _MAX_TURNS // 2) * pair.turn:
+            return False
+        if not holds:
+            self._engine.perform(self._engine.core.fetch_earlier(pair.earlier, now))
+        return self._can_decide(pair)
+
+    async def _decide(self, pair: _Pair) -> None:
+        try:
+            if not await self._decider.decide(pair.earlier, pair.heir):
+                self._unrelated.add((pair.earlier, _state_of(pair.heir)))
+                self._forget(pair.earlier)
+        except (*UNREADABLE, RinggossipError) as error:
+            if not self._query.holds(pair.heir):
+                return  # It has a later version, which the next attempt reads.
+            pair.failure = describe(error)
+            pair.retry_at = trio.current_time() + _RETRY * 2 ** min(pair.failures, 8)
+            pair.failures += 1
+            log.warning("%s is not compared with its successor: %s", pair.earlier.key.text, pair.failure)
+
+    def _follow_decisions(self) -> None:
+        """Have the files of a name delivered anew if its decisions have changed, and end ours that lost."""
+        successions = self._query.successions
+        if successions.changes == self._followed_changes:
+            return
+        self._followed_changes = successions.changes
+        for name, records in list(successions.by_name.items()):
+            counting = [record for record in records.values() if not successions.is_outranked(record)]
+            if self._followed.get(name) == (state := [*records.values(), *counting]):
+                continue
+            self._followed[name] = state
+            heirs = (successions.heir_of(decision) for decision in filter(None, map(decision_in, counting)))
+            for key in (*files_named(self._query, name), *(heir.key for heir in heirs if heir is not None)):
+                self._mark(key)
+
+    def _end_outranked(self) -> None:
+        query = self._query
+        for records in list(query.successions.by_name.values()):
+            for record in [record for record in records.values() if record.origin == query.name]:
+                if query.successions.is_outranked(record) and not query.unlisted(record):
+                    tombstone = VersionAttributes(expired=True)
+                    self._engine.perform(self._engine.core.expire(record, tombstone, trio.current_time()))
+
+    # --- the loops --------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Examine and decide until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._own_files.run)
+            nursery.start_soon(self._scan_regularly)
+            is_deciding = False
+
+            async def decide(pair: _Pair) -> None:
+                nonlocal is_deciding
+                await self._decide(pair)
+                is_deciding = False
+
+            while True:
+                self._wake = trio.Event()
+                self._dirty |= {source_name(earlier.name): None for earlier in self._pairs}
+                dirty, self._dirty = self._dirty, {}
+                for name in dirty:
+                    await self._examine(name)
+                    await trio.lowlevel.checkpoint()
+                self._follow_decisions()
+                self._release()
+                if not is_deciding and (pair := next(filter(self._is_our_turn, self._pairs.values()), None)):
+                    is_deciding = True
+                    nursery.start_soon(decide, pair)
+                is_busy = bool(self._held_back) or any(map(self._is_expected, self._pairs.values()))
+                with trio.move_on_after(_POLL if is_busy else math.inf):
+                    await self._wake.wait()
+
+    def _release(self) -> None:
+        for key in list(self._held_back):
+            visible = self._query.visible(key)
+            if visible is None or self._verdict(visible) is not Verdict.WAIT:
+                del self._held_back[key]
+                self._mark(key)
+
+    async def _scan_regularly(self) -> None:
+        due = -math.inf
+        while True:
+            await next_tick(_SCAN_INTERVAL)
+            if trio.current_time() >= due:
+                await self._scan()
+                self._end_outranked()
+                due = trio.current_time() + rest_after(self._query.inventory_count())
+            self._wake.set()
+
+
+def _state_of(heir: Record) -> str:
+    """Return what changes when a file may have gained the games of another."""
+    return f"{file_id(heir)} {heir.metadata.get(EPOCH)}"
