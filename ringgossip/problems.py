@@ -75,7 +75,6 @@ CODES: Final = {
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,
     "keep_blocked": WARNING,
-    "own_name_exceeds_keep": WARNING,
     "name_unused_elsewhere": WARNING,
     "predecessors_kept": WARNING,
     "deleted_games_not_kept": WARNING,

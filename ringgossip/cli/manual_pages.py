@@ -59,6 +59,7 @@ PARTS = {
     "Internals": {
         "design": "protocol, wire and data formats, limits of scale",
         "checkpoints": "how saves are signed, and what reads them",
+        "replaced-machines": "how all trainers come to the same games",
         "simulator": "its models, and how they are validated",
         "measurements": "speed and cost, with command and hardware",
         "what-is-tested": "what runs end to end, and what does not",

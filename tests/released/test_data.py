@@ -980,9 +980,6 @@ def test_0_11_second_paths_stay_return_and_end_with_their_versions(sandbox: Sand
     all_are_delivered()
     old.check_nothing_was_fetched("one")
 
-    (old.root / "three/synced/mine.jsonl").unlink()
-    withheld = second_path_of(old, "player/live/selfplay.jsonl")
-    folders["three/synced"][withheld] = folders["three/synced"].pop("mine.jsonl")
     first = "player/live/selfplay.db"
     old.ask("player", "withdraw", f"games/{first}", "--up-to", old.expected["earlier"][first])
     for node in ("one", "two", "three"):

@@ -260,19 +260,11 @@ class Oracle:
     def _repeated_games(self, machine: Machine) -> Iterator[Finding]:
         """Check that a trainer which reads every delivered file gets no game twice."""
         seen: set[str] = set()
-        problems = machine.peer.status()["problems"]
-        remedies = [problem["remedy"] for problem in problems if problem["code"] == "games_continued"]
-        to_skip = {word.rstrip(",") for remedy in remedies for word in remedy.partition(" skip ")[2].split()}
         for path in files_in(machine.inbox / "games"):
             if path.suffix == ".deleted":
                 yield Finding("deleted games are delivered", machine.name, path.name)
             if machine.unindexed_bytes and not machine.peer.artifacts("games", origin=path.parent.name):
                 continue  # It was delivered before the index was lost, so `status` cannot compare it.
-            is_gone = all(path.parent.name != other.node for other in self.living)
-            if is_gone and any(f"--node {path.parent.name}`" in remedy for remedy in remedies):
-                continue  # One warning stands for all files of a gone node.
-            if is_gone and path.name in to_skip:
-                continue  # The node was lost after it had sent a rotated file, but not yet the next one.
             found = labels_in(path)
             if any(self._history.items[label].is_ended for label in found):
                 continue  # `withdraw` deletes no delivery, and a successor may publish the same file.

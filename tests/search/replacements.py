@@ -2,8 +2,8 @@
 
 Their oracle counts the id of each game. A trainer's programs find none twice, and each game that was sent:
 
-- also if a new machine has since begun that file again, unless this trainer was too new to have had it;
-- also if the trainer's own predecessor has played it.
+- also if a new machine has since begun that file again, or its machine has gone back to a snapshot;
+- also if the trainer has joined only afterwards, or its own predecessor has played it.
 
 With `keep:`, a trainer's folders lack old games. Each must then have its copies in the data folders, also if
 a clean-up has deleted it. No check depends on the path at which a game is found.
@@ -160,9 +160,7 @@ class ReplacementOracle(Oracle):
                 yield Finding(fault, trainer.name, game.file, game_id)
 
     def _is_due(self, game: Game, trainer: Machine) -> bool:
-        if game.may_be_lost or game.is_deleted or "keep" in trainer.settings:
-            return False
-        return trainer.data_folder_since + _JOINING < game.superseded_at
+        return not (game.may_be_lost or game.is_deleted or "keep" in trainer.settings)
 
     def _judge_copies(self, trainers: list[Machine]) -> Iterator[Finding]:
         wanted = min(trainers[0].settings.get("copies", 3), len(trainers))
@@ -210,17 +208,23 @@ class _Drawing:
             self._finish_job(host)
 
     def replacements(self) -> Data:
-        """Replace hosts, or only their data folders. The new machines use the same file names."""
+        """Replace or restore hosts, or lose only their data folders. The new machines use the same file names."""
         roles = {"a": TRAINER, "b": self._choice((PLAYER, TRAINER)), "c": self._choice((PLAYER, TRAINER))}
         for host in roles:
             self._play(host)
         for _ in range(self._choice((1, 2, 3))):
             self._now += _JOINING + 5
             host = self._choice("abbc")
+            fault = self._choice(("replace", "replace", "lose_data", "restore"))
+            if fault == "restore":
+                self._step("back_up", host, seconds=1)
+                self._now += 10
+                self._play(host)
+                self._now += _SENDING + 5
             if self._chance(0.3):
                 self._play(host)
                 self._now += self._choice((0.5, 3))
-            self._step(self._choice(("replace", "replace", "lose_data")), host, seconds=self._choice((1, 8)))
+            self._step(fault, host, seconds=self._choice((1, 8)))
             self._now += self._choice((9, 12, _JOINING + 15))
             if self._chance(0.8):
                 self._play(host)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from ringgossip.node.delivery import second_paths
+from ringgossip.node.succession import succession
+from ringgossip.node.succession.own_files import OwnFiles
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from tests.search.playing import Play
@@ -29,8 +30,8 @@ def test_random_story(draw, seed):
 @pytest.mark.parametrize(
     ("fault", "draw", "owner", "name", "result"),
     [
-        ("hidden by a replacement", draw_replacements, second_paths, "left_by_replaced", []),
-        ("not delivered", draw_replacements, second_paths, "own_earlier", []),
+        ("hidden by a replacement", draw_replacements, succession, "left_behind", {}),
+        ("not delivered", draw_replacements, OwnFiles, "_shared_paths", []),
         ("too few copies", draw_keepers, Wants, "_renews_our_copy", False),
         ("growing file stood still", draw_busy_disk, Lifecycle, "may_move", False),
     ],

@@ -9,7 +9,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, file_id, is_written_after, sequence_of
 from ringgossip.protocol.peer.queries import Queries
 
-# A container is killed, and joins again at once. For this many seconds its old node may still seem alive.
+# A container is killed, and joins again at once. For this many seconds no member may suspect its old node.
 _DETECTION_SECONDS: Final = 15.0
 _CLOCK_DOUBT: Final = 5000  # milliseconds
 
@@ -30,6 +30,8 @@ def is_gone(query: Queries, node: str) -> bool:
 
 def may_be_gone(query: Queries, earlier: Record, later: Record, now: float) -> bool:
     """Return whether the author of `earlier` may have just come back under a new name, that of `later`."""
+    if query.is_suspected(earlier.signer):
+        return True
     began_at = later.attrs.began_at or later.attrs.published_at
     signers = map(query.certificate, (earlier.signer, later.signer))
     are_by_token = all(signer is not None and signer.grant is not None for signer in signers)
@@ -85,7 +87,9 @@ def needs_decision(query: Queries, earlier: Record, heir: Record, now: float) ->
         return False
     if decision.sequence < sequence_of(earlier):
         return True  # Its signer had missed the last games.
-    return not query.unlisted(record) and query.is_gone_for_good(record.origin, now) and query.is_lost(record)
+    # Its signer was lost before it had sent the remainder, or a program has written to the only copy.
+    is_final = record.origin == query.name or query.is_gone_for_good(record.origin, now)
+    return is_final and not query.unlisted(record) and query.is_lost(record)
 
 
 def files_named(query: Queries, name: str) -> list[ArtifactKey]:

@@ -48,7 +48,7 @@ class ReplacedFiles:
         # A driver that compares files replaces these two.
         self.verdict: Callable[[Record], Verdict] = self._without_comparing
         self.has_fallback: Callable[[ArtifactKey], bool] = lambda _: False  # whether it may say `APART`
-        self._waiting: dict[Slot, None] = {}  # leftovers whose successors are not all delivered
+        self.waiting: dict[Slot, None] = {}  # leftovers whose successors are not all delivered
 
     def _without_comparing(self, record: Record) -> Verdict:
         return Verdict.SKIP if author_of(record) == self._query.name else Verdict.DELIVER
@@ -139,7 +139,7 @@ class ReplacedFiles:
         self, slot: Slot, entry: DeliveredPath | None, chosen: Record | WhenMissing
     ) -> Record | WhenMissing:
         """Return what becomes of a path, given the catalog's choice."""
-        self._waiting.pop(slot, None)
+        self.waiting.pop(slot, None)
         if isinstance(chosen, Record):
             if self._may_put(slot, entry, chosen):
                 return chosen
@@ -204,10 +204,9 @@ class ReplacedFiles:
             successors = [record]
         elif found := self._successions.about(entry.key.name, file):
             successors = [found[0], self._successions.heir_of(found[1])]
-        if not successors:
-            return False
-        self._waiting[slot] = None
-        return all(successor is not None and self._is_elsewhere(successor, slot) for successor in successors)
+        if not all(successor is not None and self._is_elsewhere(successor, slot) for successor in successors):
+            self.waiting[slot] = None
+        return bool(successors) and slot not in self.waiting
 
     def _is_elsewhere(self, successor: Record, leftover: Slot) -> bool:
         if self._query.unlisted(successor) or (slot := self._folder.slot_of(successor.key)) is None:
@@ -227,6 +226,6 @@ class ReplacedFiles:
 
     def schedule_waiting(self) -> None:
         """Check the leftovers again whose successors may have arrived."""
-        waiting, self._waiting = self._waiting, {}
+        waiting, self.waiting = self.waiting, {}
         for slot in waiting:
             self._folder.schedule(slot)

@@ -26,10 +26,14 @@ class Twins:
         self._entry_of = entry_of
         self._gone: dict[str, None] = {}  # the authors of the twins that have taken another's place
 
+    def _current(self, key: ArtifactKey) -> Record | None:
+        """A twin that has grown remains one until its next version is here, and can be compared."""
+        return self._query.visible(key) or self._query.record(key)
+
     def of(self, key: ArtifactKey) -> list[Record]:
         """Return the other authors' listed records with the name and the content of an artifact."""
         namesakes = list(self._query.namesakes(key.kind, key.name))
-        record = self._query.record(key) if len(namesakes) > 1 else None
+        record = self._current(key) if len(namesakes) > 1 else None
         if record is None or not record.size:
             return []
         twins = [other for other in namesakes if other.root == record.root and other.key != key]
@@ -41,7 +45,7 @@ class Twins:
         query = self._query
         slot = own_slot_of(key)
         twins = self.of(key) if slot.origin else []
-        if not twins or (record := query.record(key)) is None:
+        if not twins or (record := self._current(key)) is None:
             return slot
         has_games = KINDS[key.kind].has_games
         is_delivered = self._is_delivered(record, slot)
@@ -67,7 +71,7 @@ class Twins:
 
     def is_in_doubt(self, record: Record, now: float) -> bool:
         """Return whether a version may be about to get the slot of a twin, whose author is not missed yet."""
-        if not record.attrs.preexisting:
+        if not (record.attrs.preexisting or KINDS[record.kind].has_games):
             return False
         earlier = (twin for twin in self.of(record.key) if _order(twin) < _order(record))
         living = (twin for twin in earlier if not is_gone(self._query, twin.origin))

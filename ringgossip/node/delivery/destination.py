@@ -648,7 +648,7 @@ class Destination:
             case WhenMissing.REMOVE if any(one._is_opening() for one in self._all()):
                 raise Unsettled  # The ledger of another folder may have a pointer to this file.
             case WhenMissing.REMOVE if turn.before and self.planner.replaced.is_leftover(path, turn.before):
-                await self._remove_leftover(files, path, turn.before)
+                await self._remove_leftover(files, slot, turn.before)
             case WhenMissing.REMOVE if self._leads_to_database(turn.before):
                 raise Unsettled  # It is being repaired or deleted. A reader would create an empty file.
             case WhenMissing.REMOVE if self._has_writer(turn.before):
@@ -674,12 +674,13 @@ class Destination:
                 elif rule.dedupes_games and turn.job is not None:
                     turn.job = self._dedupe.unless_present(files, slot, put.record, turn.job)
 
-    async def _remove_leftover(self, files: DeliveryFolder, path: str, entry: DeliveredPath) -> None:
+    async def _remove_leftover(self, files: DeliveryFolder, slot: Slot, entry: DeliveredPath) -> None:
         """A link stays while its file awaits a repair, because a program has written to it."""
-        store, query = self._engine.store, self._engine.core.query
+        store, query, path = self._engine.store, self._engine.core.query, slot.path
         changed = (*store.awaiting_repair(), *store.changed_predecessors()) if entry.is_link else ()
         for record in filter(entry.holds, changed):
-            is_needed = not (query.version_state(record) or query.is_replaced(record))
+            is_needed = slot in self.planner.replaced.waiting or not query.is_replaced(record)
+            is_needed = is_needed and not query.version_state(record)
             if is_needed and await self._thread.call(partial(_has_data, self.folder / path)):
                 raise Unsettled
         if await self._thread.call(partial(files.remove, path)):

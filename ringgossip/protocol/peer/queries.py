@@ -90,6 +90,7 @@ class Queries(MemberQueries):
         self.token_nodes = m.membership.token_nodes
         self.refused_members = m.membership.refused
         self.usurper = m.membership.usurper  # another member that answers at our address
+        self.is_suspected = m.membership.suspected
         self.is_living = m.choice.is_living
         self.latest_limits_hit = m.limits_hit.latest
 

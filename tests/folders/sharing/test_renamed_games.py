@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from ringgossip.folders.sharing.continuations import possible_continuations
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, VersionAttributes
@@ -49,29 +48,6 @@ def test_amendment_does_not_carry_the_mark_of_a_rename_to_the_next_file():
         True,
         False,
     ]
-
-
-def test_other_names_are_compared_only_around_a_nodes_end():
-    gone, living = Origin("gone"), Origin("living")
-    names = [(gone, name) for name in "abcde"] + [(living, name) for name in "vwxya"]
-    files = [
-        origin.record(manifest_of(1), name, attrs=VersionAttributes(published_at=at))
-        for at, (origin, name) in enumerate(names, 1)
-    ]
-    pairs = possible_continuations(files, lambda node: node == "living")
-    found = {old.name: "".join(new.name for new in later) for old, later in pairs}
-    assert found == {"e": "vwx", "d": "evwx", "c": "devwx", "a": "a"}
-
-
-def test_file_of_a_gone_node_is_compared_with_its_rotated_names():
-    names = ["g.jsonl", "g.jsonl.2", "g.jsonl.1", "a.jsonl", "b.jsonl", "c.jsonl"]
-    files = [
-        Origin().record(
-            manifest_of(1), name, metadata={EPOCH: name}, attrs=VersionAttributes(published_at=at)
-        )
-        for at, name in enumerate(names, 1)
-    ]
-    assert dict(possible_continuations(files, lambda node: False))[files[0]] == files[1:3]
 
 
 @pytest.mark.parametrize(

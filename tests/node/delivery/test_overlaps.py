@@ -4,7 +4,8 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from ringgossip.node.delivery.overlaps import games_in, overlap
+
+from ringgossip.node.succession.overlaps import games_in, overlap
 
 OLD = range(100)
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import TimedOut
 from ringgossip.node.succession.deciding import Decider
 from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.download.lifecycle import Lifecycle
@@ -85,7 +86,7 @@ async def test_old_path_shows_the_old_games_while_the_decision_takes_long(start,
         await replace_player(start, b, a, "s.db")
         await trio.sleep(120)
         await finds(a, *OLD)
-        with pytest.raises(TimeoutError):
+        with pytest.raises(TimedOut):
             await a.peer.wait_for_all("games", timeout=5)
     await a.peer.wait_for_all("games", timeout=30)
     assert set(games(a)) == {*OLD, "new"}
@@ -405,23 +406,20 @@ async def test_trainer_that_was_replaced_before_the_upgrade_gets_no_games_of_its
     assert files(b) == ["all.db"]
 
 
-# --- what `status` names --------------------------------------------------------------------------
+# --- keep: ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("newest", "is_exceeded"), [(2, True), (3, False)])
-def test_status_names_the_games_of_our_name_that_exceed_keep(tmp_path, newest, is_exceeded):
-    @on(a=TRAINER, b=TRAINER | {"keep": [{"kind": "games", "newest": newest}]})
-    async def story(start, a, b):
-        for job in range(3):
-            play(b, f"job-{job}.db", job)
-        await finds(a, "0", "1", "2")
-        assert "own_name_exceeds_keep" not in problems(b)
-        await lose(b)
-        await start(b)
-        await finds(b, "0", "1", "2")
-        assert ("own_name_exceeds_keep" in problems(b)) == is_exceeded
-
-    story(tmp_path)
+@on(a=TRAINER | ONE_COPY, b=TRAINER | ONE_COPY | {"keep": [{"kind": "games", "newest": 1}]})
+async def test_keep_limits_the_games_of_an_earlier_machine_of_our_name(start, a, b):
+    for job in range(3):
+        play(b, f"job-{job}.db", job)
+        await trio.sleep(5)
+    await finds(a, "0", "1", "2")
+    await lose(b)
+    await start(b)
+    await trio.sleep(100)
+    await finds(b, "2")
+    await finds(a, "0", "1", "2")
 
 
 @on(

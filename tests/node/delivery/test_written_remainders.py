@@ -1,4 +1,4 @@
-"""A program writes to a second path: the games stay readable, and changed copies do not pile up."""
+"""A program writes to a remainder: the games stay readable, and changed copies do not pile up."""
 
 import json
 import sqlite3
@@ -15,18 +15,18 @@ from tests.helpers.waiting import until_async
 pytestmark = pytest.mark.slow
 
 
-def second_path(machine):
-    (path,) = (machine.work / "games").rglob("*.earlier-*[bl]")
+def old_path(machine):
+    (path,) = (machine.work / "games/b").glob("s.*[bl]")
     return path
 
 
 def migrate(machine):
-    with closing(sqlite3.connect(second_path(machine), isolation_level=None)) as database:
+    with closing(sqlite3.connect(old_path(machine), isolation_level=None)) as database:
         database.execute("CREATE TABLE added_in_the_next_schema(x)")
 
 
 def is_migrated(machine):
-    with closing(sqlite3.connect(f"file:{second_path(machine)}?immutable=1", uri=True)) as database:
+    with closing(sqlite3.connect(f"file:{old_path(machine)}?immutable=1", uri=True)) as database:
         return bool(database.execute("SELECT 1 FROM sqlite_master WHERE name LIKE 'added%'").fetchall())
 
 
@@ -52,30 +52,6 @@ async def test_repeated_migrations_leave_one_changed_copy(start, a, b, c):
         await stays_readable_until(a, lambda: not is_migrated(a))
     assert len(changed_copies(a)) == 1
     assert "deleted_games_set_aside" not in problems(a)
-
-
-@on(a=READER, b=PLAIN_PLAYER, c=READER)
-async def test_repaired_second_path_does_not_take_the_place_of_a_changed_first(start, a, b, c):
-    play(b, "s.db", *OLD)
-    await finds(c, *OLD)
-    await finds(a, *OLD)
-    await c.stop()
-    await lose(b)
-    play(b, "s.db", "new")
-    await start(b)
-    await finds(a, *OLD, "new")
-    await b.stop()
-    with closing(sqlite3.connect(a.work / "games/b/s.db", isolation_level=None)) as database:
-        database.execute("CREATE TABLE added_in_the_next_schema(x)")
-    migrate(a)
-    await trio.sleep(30)
-    await start(c)  # It has only the file of the second path.
-    await stays_readable_until(a, lambda: not is_migrated(a))
-    await finds(a, *OLD, "new")
-    await start(b)
-    await trio.sleep(30)
-    await finds(a, *OLD, "new")
-    assert len(changed_copies(a)) == 1
 
 
 @on(a=TRAINER, b=TRAINER)
@@ -110,27 +86,17 @@ def test_games_of_our_own_name_are_repaired_whenever_we_begin_to_play(tmp_path, 
         await start(a)
         await stays_readable_until(b, lambda: not is_migrated(b))
         await finds(b, *OLD, "new")
-        assert not (b.data / "replicas/games/b/s.db@1").exists()  # The repair has left no second file.
 
     story(tmp_path)
 
 
-@on(a=READER, b=PLAIN_PLAYER | {"copies": 0})
-async def test_only_holder_keeps_the_changed_file_at_its_path_and_names_it(start, a, b):
+@on(a=READER, b=PLAIN_PLAYER | {"copies": 0, "receive": ["models"]})
+async def test_only_holder_makes_a_changed_remainder_again(start, a, b):
     await replace_player(start, b, a, "s.db")
     await finds(a, *OLD, "new")
     migrate(a)
-    await until_async(lambda: "s.db@1: changed here" in problems(a).get("replica_written", ""))
+    await stays_readable_until(a, lambda: not is_migrated(a))
     await finds(a, *OLD, "new")
-    await a.stop(cleanly=True)
-    await start(a)
-    await a.peer.gc(force=True)
-    await finds(a, *OLD, "new")
-    assert is_migrated(a) and "s.db@1: changed here" in problems(a)["replica_written"]
-
-    await b.peer.withdraw("games/b/s.db", up_to=1)
-    await finds(a, "new")
-    await until_async(lambda: changed_copies(a))
 
 
 @on(a=READER, b=PLAIN_PLAYER, c=READER)
@@ -146,16 +112,6 @@ async def test_changed_file_is_repaired_when_its_other_holder_returns(start, a, 
     await stays_readable_until(a, lambda: not is_migrated(a))
 
 
-@on(a=READER, b=PLAIN_PLAYER | {"copies": 0})
-async def test_second_path_goes_when_the_user_moves_its_changed_file(start, a, b):
-    await replace_player(start, b, a, "s.db")
-    await finds(a, *OLD, "new")
-    migrate(a)
-    await until_async(lambda: "replica_written" in problems(a))
-    second_path(a).resolve().rename(a.work / "rescued.db")
-    await finds(a, "new")
-
-
 @pytest.mark.parametrize("has_other_holder", [True, False])
 def test_appended_lines_are_rescued_once(tmp_path, has_other_holder):
     @on(a=READER, b=PLAIN_PLAYER | {"copies": 0}, c=READER if has_other_holder else {"receive": ["models"]})
@@ -163,7 +119,7 @@ def test_appended_lines_are_rescued_once(tmp_path, has_other_holder):
         await replace_player(start, b, a, "s.jsonl")
         await finds(a, *OLD, "new")
         for number in range(3):
-            with second_path(a).open("a") as file:
+            with old_path(a).open("a") as file:
                 file.write(f'{{"id": "mine-{number}"}}\n')
             for _ in range(40):
                 await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""Games do not count twice unnoticed: after a rename, and after their machine has become a new node."""
+"""Games do not count twice unnoticed after a rename."""
 
 import sqlite3
 from contextlib import closing
@@ -8,8 +8,6 @@ import pytest
 
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.folders.sharing.successors import Comparison
-from ringgossip.identity.authority import retire
-from ringgossip.node import continued_games
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import same_games, watcher
 from ringgossip.node.sharing.renamed_games import RenamedGames
@@ -22,7 +20,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publi
 @pytest.fixture(params=["a.jsonl", "a.db"])
 def file(request, tmp_path, monkeypatch) -> Path:
     monkeypatch.setattr(watcher, "POLL_INTERVAL", 0.02)
-    monkeypatch.setattr(continued_games, "CHECK_INTERVAL", 0.02)
     (tmp_path / "games").mkdir()
     play(tmp_path / "games" / request.param, range(20))
     return tmp_path / "games" / request.param
@@ -148,46 +145,6 @@ async def test_rename_that_cannot_be_verified_is_reported(trainer, player, file,
             await until_async(lambda: delivered() == ["bob/a", "bob/b"])
 
 
-@pytest.mark.parametrize("continues", [True, False])
-async def test_status_warns_only_of_a_file_that_continues_a_gone_nodes(
-    trainer, player, file, delivered, continues
-):
-    async with trainer as alice:
-        async with player("bob", alice):
-            await until_async(delivered)
-        if continues:
-            play(file, range(20, 30))
-        else:
-            other_games(file).rename(file)
-        async with player("carol", alice):
-            watch = alice.monitor.continued_games
-            await until_async(lambda: watch._continued or any(watch._compared.values()))
-            await until_async(lambda: delivered() == ["bob/a", "carol/a"])
-            warnings = " ".join(alice.status()["warnings"])
-            facts = (f"games/bob/{file.name}", f"games/carol/{file.name}", "--node bob")
-            assert [fact in warnings for fact in facts] == [continues] * 3
-
-
-@pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)
-async def test_warning_outlasts_retire_until_the_old_delivery_is_deleted(
-    trainer, player, file, delivered, nodes, tmp_path
-):
-    old = tmp_path / "out/bob/a.jsonl"
-    async with trainer as alice:
-
-        def is_named() -> bool:
-            return any(str(old) in found["remedy"] for found in alice.status()["problems"])
-
-        async with player("bob", alice):
-            await until_async(delivered)
-        async with player("carol", alice):
-            await until_async(is_named)
-            alice.retire(retire(nodes.bob.parents[1], "bob")[0])
-            assert games_at(alice) == [20] and is_named()
-            old.unlink()
-            await until_async(lambda: not list(alice.monitor.continued_games.problems()))
-
-
 @pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)
 async def test_renamed_file_with_a_banner_is_delivered_once(trainer, player, file, delivered):
     file.write_text(f"pygame 2.5\n{file.read_text()}")
@@ -226,17 +183,3 @@ async def test_wal_without_a_database_is_reported(trainer, player, file, deliver
     async with trainer as alice, player("bob", alice) as bob:
         await until_async(delivered)
         assert "gone.db-wal" in " ".join(bob.status()["warnings"])
-
-
-@pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)
-async def test_advice_names_each_file_that_a_gone_node_has_sent_again(trainer, player, file, delivered):
-    def advice():
-        return [problem.remedy for problem in alice.monitor.continued_games.problems()]
-
-    async with trainer as alice:
-        async with player("bob", alice):
-            await until_async(delivered)
-            for number in 1, 2:
-                Path(f"{file}.{number}").write_bytes(file.read_bytes())
-                await until_async(lambda count=number + 1: len(games_at(alice)) == count)
-        await until_async(lambda: any(text.endswith("skip a.jsonl and a.jsonl.1") for text in advice()))

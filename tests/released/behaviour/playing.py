@@ -69,7 +69,7 @@ def play(name: str, top: Path) -> Seen:
     (top / "ssh").chmod(0o755)
     with patch.dict(os.environ, PATH=f"{top}:{os.environ['PATH']}"), _instant_processes():
         virtual_time.run(main, 3600)
-    without_ids = partial(re.sub, r"(?<=\.earlier-)[0-9a-f]{8}", "ID")
+    without_ids = partial(re.sub, r"(?<=\.earlier-)[0-9a-f]{12}|(?<=\+)[0-9a-f]{8}(?=/)", "ID")
     return {subject: list(map(without_ids, lines)) for subject, lines in seen.items() if lines}
 
 

@@ -94,7 +94,7 @@ class FirstSeenTimes:
             visible = self._versions.visible(key)
             if visible is None:
                 continue
-            if visible.kind not in kinds or visible.origin == self._name:
+            if visible.kind not in kinds or self._versions.is_ours(visible):
                 continue
             first_seen = self._first_seen.get(key, {}).get(visible.sequence, _NOT_STORED)
             if first_seen != self._persisted.get(key, _NOT_STORED):

@@ -79,10 +79,6 @@ class CheckpointWindow:
         group = self._group_of.get(version.record)
         return self._window.excludes(version) if group is None else group.is_beyond
 
-    def has_room_for(self, versions: Sequence[Dated]) -> bool:
-        """Return whether these further versions would be kept, without pushing any other out."""
-        return self._window.has_room_for(versions)
-
     def reason(self, record: Record) -> str:
         """Return why a version is `beyond`, for people."""
         return self._window.reason(self._group_of[record].files[-1].record)

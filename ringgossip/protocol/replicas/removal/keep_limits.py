@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.passes import Survey, Worklist
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.successions import decision_in
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
@@ -131,7 +132,12 @@ class KeepRules:
         return window_class(self._keep_rules_of(kind), self._wall_ms)
 
     def _is_exempt(self, key: ArtifactKey) -> bool:
-        return key.origin == self._name or self._flags.is_pinned(key)
+        return self._flags.is_pinned(key) or (key.origin == self._name and not self._is_inherited(key))
+
+    def _is_inherited(self, key: ArtifactKey) -> bool:
+        """Return whether a name of ours has games that another machine has played."""
+        newest = self._catalog.get(key) if key.kind == "games" else None
+        return newest is not None and (not self._versions.is_ours(newest) or decision_in(newest) is not None)
 
     def _rebuild(self, now: float) -> None:
         """Begin with empty windows, which are filled in batches."""
@@ -291,12 +297,6 @@ class KeepRules:
     def count_exceeding(self) -> int:
         """Return how many copies here exceed the rules."""
         return sum(len(windows.held.beyond) for windows in self._windows.values())
-
-    def has_room_for(self, kind: str, exempt: Iterable[Record]) -> bool:
-        """Return whether these exempt copies fit into the limits, beside those that the rules keep."""
-        windows = self._windows.get(kind)
-        versions = [Dated.of(record, record.attrs.published_at or self._wall_ms) for record in exempt]
-        return windows is None or windows.held.has_room_for(versions)
 
     def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
         """Return whether the rules of a kind would not keep all of `records`."""

@@ -127,14 +127,6 @@ class Window:
         is_newer = newest_excluded < version
         return not is_newer
 
-    def has_room_for(self, versions: Sequence[Dated]) -> bool:
-        """Return whether these further versions would be kept, without pushing any other out."""
-        if any(map(self._is_too_old, versions)):
-            return False
-        count = self._kept_count + sum(version.counts for version in versions)
-        size = self._kept_bytes + sum(version.size for version in versions)
-        return count <= self._max_count and size <= self._max_bytes
-
     def reason(self, record: Record) -> str:
         """Return why a version is `beyond`, for people."""
         if self._is_too_old(self.beyond[record]):
