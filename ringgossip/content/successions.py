@@ -224,15 +224,21 @@ class Successions:
         """Return whether readers get a version's games from other files."""
         if source_name(record.name) not in self.by_name:
             return False
-        if self.is_outranked(record):
+        if self.is_outranked(record) or self._has_source_returned(record):
             return True
-        if (found := self.about(record.name, file_id(record))) is None:
+        found = self.about(record.name, file_id(record))
+        return found is not None and not _has_played_on(record, found[1])
+
+    def _has_source_returned(self, remainder: Record) -> bool:
+        if (decision := decision_in(remainder)) is None:
             return False
-        # Its machine was only cloned, or switched off, and has played on.
-        _, decision = found
-        return sequence_of(record) <= decision.sequence or not is_written_after(
-            record, decision.heir_began_at
-        )
+        source = self._with_key_hash(ArtifactKey("games", decision.origin, source_name(remainder.name)).hash)
+        return source is not None and file_id(source) == decision.file and _has_played_on(source, decision)
+
+
+def _has_played_on(earlier: Record, decision: Decision) -> bool:
+    """Its machine was only cloned, or switched off."""
+    return sequence_of(earlier) > decision.sequence and is_written_after(earlier, decision.heir_began_at)
 
 
 def is_written_after(record: Record, time: int) -> bool:

@@ -78,7 +78,7 @@ class DiskHost(Protocol):
 
     def next(self, call: Callable[[], None]) -> None: ...
 
-    before_new_file: Callable[[Record, Callable[[], None]], None]
+    before_new_file: Callable[[Record, Record, Callable[[], None]], None]
 
 
 def explain(error: Exception) -> str:
@@ -405,9 +405,14 @@ class DiskEffects:
 
     def finalise(self, effect: Finalise) -> None:
         """Make a completely downloaded version visible."""
-        earlier = self._host.core.query.visible(effect.record.key) if effect.keep_predecessor else None
-        if earlier is not None and earlier.attrs.began_at != effect.record.attrs.began_at:
-            self._host.before_new_file(earlier, lambda: self._finalise(effect))
+        record = effect.record
+        changed = (earlier for earlier in self._store.awaiting_repair() if earlier.key == record.key)
+        earlier = (
+            self._host.core.query.visible(record.key) if effect.keep_predecessor else next(changed, None)
+        )
+        is_next = earlier is not None and earlier.sequence <= record.sequence
+        if earlier is not None and is_next and earlier.attrs.began_at != record.attrs.began_at:
+            self._host.before_new_file(earlier, record, lambda: self._finalise(effect))
         else:
             self._finalise(effect)
 

@@ -156,8 +156,10 @@ class Engine:
         self.receiving = BufferPool(config.memory.in_flight_bytes)
         self.arriving = BufferPool.per_core(4)  # for bodies on bulk connections, until they are written
         self.sending = BufferPool(_SENDING_BYTES)
-        # Takes the replica that another data folder's file is about to replace, and the call that goes on.
-        self.before_new_file: Callable[[Record, Callable[[], None]], None] = lambda _, resume: resume()
+        # Takes a replica, another data folder's file that is about to replace it, and the call that goes on.
+        self.before_new_file: Callable[[Record, Record, Callable[[], None]], None] = lambda _, __, resume: (
+            resume()
+        )
         self._disk = DiskEffects(self, store, pools, cluster, SharedDisk(config.shared_folder, store.data))
         self.copies = CopyChecks(self, store, pools)
         self.bucket = BucketDriver(config, self, store, credentials, mailbox, self.faults)

@@ -42,26 +42,32 @@ class _Changed(OperationFailed):
         super().__init__(f"the file of version {record.sequence} changed while it was compared")
 
 
-class _OpenDatabase(NamedTuple):
+class OpenVersion(NamedTuple):
+    """A file that is `watched`."""
+
     record: Record
     path: Path
     verified: Signature
     opened: BinaryIO
 
     def require(self, found: os.stat_result) -> None:
+        """Raise unless this is the state that was verified."""
         if not Signature.of(found).same_file(self.verified):
             raise _Changed(self.record)
 
 
 @contextmanager
-def watched(store: Store, record: Record) -> Iterator[_OpenDatabase]:
-    """Keep a version's file open, and check at the end that no program has written to it."""
-    path = store.path_of(record)
-    verified = store.signature_of(record)
+def watched(store: Store, record: Record, changed: Path | None = None) -> Iterator[OpenVersion]:
+    """Keep a version's file open, and check at the end that no program has written to it.
+
+    `changed` is a file that takes its place, because a program has written to it before.
+    """
+    path = changed or store.path_of(record)
+    verified = Signature.of(changed.stat()) if changed else store.signature_of(record)
     if path is None or verified is None:
         raise _Changed(record)
     with path.open("rb") as opened:
-        file = _OpenDatabase(record, path, verified, opened)
+        file = OpenVersion(record, path, verified, opened)
         try:
             yield file
         finally:

@@ -75,7 +75,12 @@ class StandIns:
     def _needs_stand_in(self, changed: Record) -> bool:
         query, now = self._query, trio.current_time()
         newest = query.record(changed.key)
-        if newest is None or query.unlisted(newest) or not query.is_lost(newest):
+        if (
+            newest is None
+            or query.unlisted(newest)
+            or query.is_replaced(changed)
+            or not query.is_lost(newest)
+        ):
             return False
         key = stand_in_key(self._engine, changed)
         if now < self._retry_at.get(key, now) or not query.may_publish(key.kind, key.name):
@@ -106,6 +111,7 @@ class StandIns:
             return
         intact = query.visible(original)
         is_repaired = intact is not None and intact.sequence >= int(record.metadata[_CHANGED_FROM] or 0)
-        if is_repaired or query.is_unlisted(original):
+        newest = query.record(original)
+        if is_repaired or query.is_unlisted(original) or (newest is not None and query.is_replaced(newest)):
             tombstone = VersionAttributes(expired=True)
             self._engine.perform(self._engine.core.expire(record, tombstone, trio.current_time()))

@@ -15,7 +15,7 @@ RECORDED = json.loads((RELEASE / "behaviour.json").read_text())
 # Changed on purpose, with a row in the changelog: a replaced machine's games keep their path.
 _REPLACED = {
     "2 files": ["c/selfplay.jsonl: symlink, from step 1", "c+ID/selfplay.jsonl: symlink, from step 2"],
-    "2 listed": ["b/selfplay.earlier-ID.jsonl", "c/selfplay.jsonl"],
+    "2 listed": ["HOLDER/selfplay.earlier-ID.jsonl", "c/selfplay.jsonl"],
     "wait": ["c/selfplay.jsonl", "c+ID/selfplay.jsonl"],
     "wait --all": ["c+ID/selfplay.jsonl", "c/selfplay.jsonl"],
 }

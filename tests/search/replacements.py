@@ -208,7 +208,7 @@ class _Drawing:
             self._finish_job(host)
 
     def replacements(self) -> Data:
-        """Replace or restore hosts, or lose only their data folders. The new machines use the same file names."""
+        """Replace or restore hosts, or lose their data folders. The file names stay the same."""
         roles = {"a": TRAINER, "b": self._choice((PLAYER, TRAINER)), "c": self._choice((PLAYER, TRAINER))}
         for host in roles:
             self._play(host)

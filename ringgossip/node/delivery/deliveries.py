@@ -83,10 +83,8 @@ class Deliveries:
         engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
         self._succession = Succession(engine, publisher, self._mark)
-        self._send_handover, self._handovers = trio.open_memory_channel[tuple[Record, Callable[[], None]]](
-            math.inf
-        )
-        engine.before_new_file = lambda earlier, resume: self._send_handover.send_nowait((earlier, resume))
+        send, self._handovers = trio.open_memory_channel[tuple[Record, Record, Callable[[], None]]](math.inf)
+        engine.before_new_file = lambda *handover: send.send_nowait(handover)
         self.rules_changed()
         engine.events.subscribe(self._hear)
 
@@ -207,17 +205,19 @@ class Deliveries:
     async def _hand_over_replicas(self) -> None:
         """Keep links from following a replica when a new data folder's file takes its place."""
 
-        async def hand_over(earlier: Record, resume: Callable[[], None]) -> None:
+        async def hand_over(earlier: Record, heir: Record, resume: Callable[[], None]) -> None:
+            remainder = await self._succession.save_changed(earlier, heir)
             with trio.move_on_after(_HANDOVER_SECONDS), suppress(OSError, OperationFailed):
                 if self._destinations:
                     await self._engine.pools.chores.call(partial(self._engine.store.name_as_kept, earlier))
                 for destination in self._all():
-                    await destination.fix_links(earlier.key)
+                    for key in filter(None, (earlier.key, remainder)):
+                        await destination.fix_links(key)
             resume()
 
         async with trio.open_nursery() as nursery:
-            async for earlier, resume in self._handovers:
-                nursery.start_soon(hand_over, earlier, resume)
+            async for handover in self._handovers:
+                nursery.start_soon(hand_over, *handover)
 
     # --- for shared folders -----------------------------------------------------------------------
 

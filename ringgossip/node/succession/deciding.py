@@ -1,7 +1,6 @@
 """Compare an earlier file with its heir, and sign the decision with its remainder."""
 
 import math
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,7 +18,7 @@ from ringgossip.collecting.remainders import (
 from ringgossip.content.record import EPOCH, Record, Scalar, without_epoch
 from ringgossip.content.successions import DECISION, decide, digest, file_id
 from ringgossip.node.engine import Engine
-from ringgossip.node.extracting import read_verified, watched
+from ringgossip.node.extracting import OpenVersion, read_verified, watched
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.node.succession.overlaps import games_in, overlap
 from ringgossip.storage.files.disk import free_bytes, only
@@ -41,48 +40,56 @@ class Decider:
         self._store = engine.store
         self._publisher = publisher
 
-    async def decide(self, earlier: Record, heir: Record) -> bool:
+    async def decide(self, earlier: Record, heir: Record, *, compares: bool) -> bool:
         """Sign a decision; return False if the files have nothing to do with each other.
 
+        Unless it `compares`, the heir is taken to have none of the games.
         Raises `OSError`, `sqlite3.Error`, `UnicodeError` and `RinggossipError`.
         """
         engine, target = self._engine, self._store.temporary_path()
         before = self._query.successions.about(earlier.name, file_id(earlier))
         engine.core.retain(heir, is_retained=True)
         try:
-            lacks = await read_verified(
-                engine, (earlier, heir), partial(self._compare, earlier, heir, target)
-            )
+            intact = [record for record in (earlier, heir) if self._query.holds(record)]
+            read = partial(self._compare, earlier, heir if compares else None, target)
+            lacks = await read_verified(engine, intact, read)
             if lacks is Lacks.ALL and earlier.key != heir.key:
                 return False
-            if (
-                self._query.successions.about(earlier.name, file_id(earlier)) == before
-            ):  # No holder was faster.
+            is_still_open = self._query.successions.about(earlier.name, file_id(earlier)) == before
+            if is_still_open:
                 await self._sign(earlier, heir, lacks, target, attempt=before[1].attempt + 1 if before else 0)
             return True
         finally:
             engine.core.retain(heir, is_retained=False)
-            with suppress(OSError), trio.CancelScope(shield=True):
-                engine.pools.chores.submit(partial(target.unlink, missing_ok=True), _nothing, _nothing)
+            engine.pools.chores.submit(
+                partial(target.unlink, missing_ok=True), lambda _: None, lambda _: None
+            )
 
-    def _compare(self, earlier: Record, heir: Record, target: Path) -> Lacks:
+    def _compare(self, earlier: Record, heir: Record | None, target: Path) -> Lacks:
         """Write the remainder, if one is needed. Blocks."""
         target.unlink(missing_ok=True)
         room = free_bytes(self._store.data) // 2
-        stop = self._engine.copies.stop.is_set
-        with watched(self._store, earlier) as old, watched(self._store, heir) as new:
+        changed = self._store.changed_file(earlier)
+        with watched(self._store, earlier, changed) as old:
             lacks = Lacks.ALL
-            if earlier.is_jsonl and heir.is_jsonl:
-                lacks = write_lines_remainder(old.opened, new.opened, target, room=room, stop=stop)
-            elif not (earlier.is_jsonl or heir.is_jsonl):
-                samples = games_in(old.path, is_jsonl=False), games_in(new.path, is_jsonl=False)
-                if overlap(*samples, is_same_name=True):  # That spares reading an unrelated file.
-                    lacks = write_database_remainder(old.path, new.path, target, room=room, stop=stop)
-            for file in (old, new):
-                file.require(file.path.stat())  # So SQLite has opened the files that we watch.
-            if lacks is Lacks.ALL and earlier.key == heir.key:
-                copy_whole(old.opened, self._store.header_of(earlier), target, room=room)
+            if heir is not None and heir.is_jsonl == earlier.is_jsonl:
+                with watched(self._store, heir) as new:
+                    lacks = self._write_lacking(old, new, target, room)
+                    for file in (old, new):
+                        file.require(file.path.stat())  # So SQLite has opened the files that we watch.
+            if lacks is Lacks.ALL and (heir is None or heir.key == earlier.key):
+                copy_whole(old.opened, b"" if changed else self._store.header_of(earlier), target, room=room)
         return lacks
+
+    def _write_lacking(self, old: OpenVersion, new: OpenVersion, target: Path, room: int) -> Lacks:
+        stop = self._engine.copies.stop.is_set
+        if old.record.is_jsonl:
+            return write_lines_remainder(old.opened, new.opened, target, room=room, stop=stop)
+        sample = games_in(old.path, is_jsonl=False)
+        if not overlap(sample, games_in(new.path, is_jsonl=False), is_same_name=True):
+            return Lacks.ALL  # That spares reading an unrelated file.
+        lacks = write_database_remainder(old.path, new.path, target, room=room, stop=stop)
+        return lacks if lacks is Lacks.NONE or sample.are_distinct else Lacks.ALL
 
     async def _sign(self, earlier: Record, heir: Record, lacks: Lacks, file: Path, attempt: int) -> None:
         engine = self._engine
@@ -103,7 +110,3 @@ class Decider:
         what = Publication(earlier.kind, file, name, metadata, lifetime=lifetime, is_temporary=True)
         published, _ = only(await self._publisher.publish([what], engine.pools.publishers, math.inf))
         log.info("%s has the games that only %s had", published.record.key.text, earlier.key.text)
-
-
-def _nothing(_: object) -> None:
-    pass

@@ -18,7 +18,13 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.node.engine import Engine
-from ringgossip.storage.snapshots.samples import Sample, has_any_game, open_copy, take_sample
+from ringgossip.storage.snapshots.samples import (
+    Sample,
+    has_any_game,
+    open_copy,
+    take_sample,
+    tells_games_apart,
+)
 
 _MAX_LINE: Final = 1 << 24
 _BLOCK: Final = 1 << 16
@@ -35,6 +41,11 @@ class Games(NamedTuple):
     # Of JSON Lines: the mark of the first line, if more follow. All files may begin with one header.
     opening: int | None = None
     probe: bytes = b""  # of JSON Lines: the hash of the second line, or of the only one
+
+    @property
+    def are_distinct(self) -> bool:
+        """Whether equal rows are the same games. Rows with only a number and a winner are equal by chance."""
+        return self.rows is None or tells_games_apart(self.rows)
 
     @property
     def all_marks(self) -> frozenset[int]:
@@ -95,7 +106,8 @@ class Samples:
         return self._marks[_state(record)]
 
     def _games(self, record: Record) -> Games:
-        if (file := self._engine.store.path_of(record)) is None:
+        store = self._engine.store
+        if (file := store.path_of(record) or store.changed_file(record)) is None:
             raise FileNotFoundError(f"{record.key.text} has no whole file here at the moment")
         return games_in(file, is_jsonl=record.is_jsonl)
 

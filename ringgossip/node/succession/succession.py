@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.log import log
-from ringgossip._base.passes import rest_after
+from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip._base.remainder_names import source_name
 from ringgossip.collecting.faults import describe
 from ringgossip.content.record import EPOCH, ArtifactKey, Record, VersionAttributes
@@ -84,10 +84,13 @@ class Succession:
         self._own_files = OwnFiles(engine, self._samples, mark)
         self._pairs: dict[Record, _Pair] = {}  # by their earlier versions, which we retain
         self._renamed: dict[Record, list[ArtifactKey]] = {}  # possible heirs of other names
-        self._unrelated: set[tuple[Record, str]] = set()  # an earlier version, and the `file_id` of no heir
+        self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
+        # (An earlier version, the `_state_of` a file that is not its heir) -> whether we could read both.
+        self._unrelated: dict[tuple[Record, str], bool] = {}
+        self._examined: dict[str, int] = {}  # for names of several authors: a hash of what was compared
         self._elsewhere: dict[ArtifactKey, tuple[int, list[Record]]] = {}  # `began_at`, and others' versions
         self._dirty: dict[str, None] = {}  # names
-        self._held_back: dict[ArtifactKey, None] = {}
+        self._held_back: dict[ArtifactKey, Record] = {}
         self._followed: dict[str, list[Record]] = {}  # the decisions of each name, as last seen
         self._followed_changes = -1
         self._wake = trio.Event()
@@ -99,23 +102,20 @@ class Succession:
         """Return whether a file may get its first path. After `WAIT`, it is marked once that has changed."""
         verdict = self._verdict(record)
         if verdict is Verdict.WAIT:
-            self._held_back[record.key] = None
+            self._held_back[record.key] = record
             self._wake.set()
         elif author_of(record) == self._query.name:
             return self._own_files.verdict(record)
         return verdict
 
     def _verdict(self, record: Record) -> Verdict:
-        query = self._query
-        if query.is_comparing() and not query.contacts().has_compared and record.attrs.began_at:
-            return Verdict.WAIT  # The decision about it may be on its way.
-        if query.is_bucket_loading() and record.attrs.began_at and not query.contacts().has_read_bucket:
+        if record.attrs.began_at and self._may_lack_decisions():
             return Verdict.WAIT
         if self._needs_lookup(record) or any(map(self._is_unexamined, self._candidates_with(record))):
             self._dirty[source_name(record.name)] = None
             return Verdict.WAIT
         verdict = Verdict.DELIVER
-        for pair in self._pairs.values():
+        for pair in self._pairs_of(record.key):
             if file_id(record) not in (file_id(pair.earlier), file_id(pair.heir)) or not self._is_open(pair):
                 continue
             if self._is_expected(pair):
@@ -126,7 +126,40 @@ class Succession:
 
     def has_pair(self, key: ArtifactKey) -> bool:
         """Return whether an artifact's file is an heir that awaits a decision."""
-        return any(pair.heir.key == key for pair in self._pairs.values())
+        return any(pair.heir.key == key for pair in self._pairs_of(key))
+
+    def _pairs_of(self, key: ArtifactKey) -> list[_Pair]:
+        if self._by_key is None:
+            self._by_key = {}
+            for pair in self._pairs.values():
+                for part in {pair.earlier.key, pair.heir.key}:
+                    self._by_key.setdefault(part, []).append(pair)
+        return self._by_key.get(key, [])
+
+    def _may_lack_decisions(self) -> bool:
+        """Return whether the catalog is being read for the first time since the start."""
+        is_reading = self._query.is_comparing() or self._query.is_bucket_loading()
+        return is_reading and not self._query.contacts().has_compared
+
+    async def save_changed(self, earlier: Record, heir: Record) -> ArtifactKey | None:
+        """Make a changed last copy a remainder, before a new file takes its path; return the remainder's key.
+
+        An exporter has migrated the database of a player that is gone, so no node can repair it. The heir
+        cannot be read yet. If it turns out to have any of these games, the remainder gets a decision in turn.
+        """
+        if earlier in self._changed() and needs_decision(self._query, earlier, heir, trio.current_time()):
+            try:
+                await self._decider.decide(earlier, heir, compares=False)
+            except (*UNREADABLE, RinggossipError) as error:
+                log.warning("the changed last copy of %s is not published: %s", earlier.key.text, error)
+        found = self._query.successions.about(earlier.name, file_id(earlier))
+        return None if found is None else found[0].key
+
+    def _changed(self) -> list[Record]:
+        """Return the databases to which a program has written, and that only their authors could repair."""
+        changed = (*self._engine.store.awaiting_repair(), *self._engine.store.changed_predecessors())
+        databases = (record for record in changed if has_games(record) and not record.is_jsonl)
+        return [record for record in databases if set(self._query.living_holders(record)) <= {record.signer}]
 
     def problems(self) -> list[Problem]:
         """Return a warning if a decision is overdue."""
@@ -150,12 +183,16 @@ class Succession:
                 self._wake.set()
 
     def _same_key_pairs(self, key: ArtifactKey) -> list[tuple[Record, Record]]:
-        versions = dict.fromkeys((*self._query.claimed_versions(key), *self._elsewhere.get(key, (0, []))[1]))
+        changed = (record for record in self._changed() if record.key == key)
+        _, elsewhere = self._elsewhere.get(key, (0, []))
+        versions = dict.fromkeys((*self._query.claimed_versions(key), *changed, *elsewhere))
         pairs = left_behind(versions).items() if len(versions) > 1 else ()
         return [pair for pair in pairs if needs_decision(self._query, *pair, trio.current_time())]
 
     def _held_named(self, name: str) -> list[Record]:
-        held = filter(None, map(self._query.visible, files_named(self._query, name)))
+        changed = {record.key: record for record in self._changed()}
+        keys = files_named(self._query, name)
+        held = filter(None, (self._query.visible(key) or changed.get(key) for key in keys))
         return [record for record in held if has_games(record)]
 
     def _may_be_heir(self, earlier: Record, heir: Record) -> bool:
@@ -200,9 +237,8 @@ class Succession:
         """Bring the pairs of the files of one name up to date."""
         found: dict[Record, tuple[Record, bool]] = {}
         for key in files_named(self._query, name):
-            visible = self._query.visible(key)
-            if visible is not None and key in self._held_back and self._needs_lookup(visible):
-                await self._look_up(visible)
+            if (held_back := self._held_back.get(key)) is not None and self._needs_lookup(held_back):
+                await self._look_up(held_back)
             for earlier, heir in self._same_key_pairs(key):
                 self._note(earlier, heir, overlaps=True)  # at once, so that it is retained
                 found[earlier] = heir, await self._overlaps(earlier, heir, searches=True) is not False
@@ -210,6 +246,7 @@ class Succession:
         for earlier in held:
             if (other := await self._heir_among(earlier, held)) is not None:
                 found[earlier] = other, True
+            await trio.lowlevel.checkpoint()
         for earlier in [earlier for earlier in self._pairs if source_name(earlier.name) == name]:
             if earlier not in found:
                 self._forget(earlier)
@@ -224,15 +261,14 @@ class Succession:
         for heir in sorted(heirs, key=lambda heir: heir.attrs.began_at):
             if (earlier, _state_of(heir)) in self._unrelated:
                 continue
-            between = (
-                earlier.attrs.published_at < other.attrs.published_at < heir.attrs.began_at for other in named
-            )
-            if heir.root == earlier.root or await self._overlaps(
-                earlier, heir, searches=sum(between) < _SEARCHED
-            ):
+            times = (other.attrs.published_at for other in named)
+            between = sum(earlier.attrs.published_at < time < heir.attrs.began_at for time in times)
+            is_equal = heir.root == earlier.root
+            overlaps = is_equal or await self._overlaps(earlier, heir, searches=between < _SEARCHED)
+            if overlaps:
                 related.append(heir)
             else:
-                self._unrelated.add((earlier, _state_of(heir)))
+                self._unrelated[earlier, _state_of(heir)] = overlaps is not None
         # Twins need no decision (`folders/delivery/twins.py`), until a third file continues both.
         are_twins = all((heir.root, heir.name) == (earlier.root, earlier.name) for heir in related)
         return None if are_twins else related[0]
@@ -246,6 +282,8 @@ class Succession:
         return await self._overlaps(earlier, newer, searches=searches) if newer and is_superseded else None
 
     def _note(self, earlier: Record, heir: Record, *, overlaps: bool) -> None:
+        if earlier not in self._pairs or self._pairs[earlier].heir.key != heir.key:
+            self._by_key = None
         if earlier not in self._pairs:
             self._engine.core.retain(earlier, is_retained=True)
             self._pairs[earlier] = _Pair(earlier, heir, trio.current_time(), overlaps)
@@ -256,14 +294,17 @@ class Succession:
 
     def _forget(self, earlier: Record) -> None:
         if (pair := self._pairs.pop(earlier, None)) is not None:
+            self._by_key = None
             self._engine.core.retain(earlier, is_retained=False)
             self._mark(pair.heir.key)
 
     async def _scan(self) -> None:
         """Find the names to examine, and the heirs that have other names than their earlier files."""
         query = self._query
-        held = sorted(query.all_visible(), key=lambda record: record.attrs.published_at)
-        held = [record for record in held if record.kind == "games"]
+        held = [record for record in (*query.all_visible(), *self._changed()) if record.kind == "games"]
+        if rest_after(len(held)):  # Of very many files, leave out the small ones that were written only once.
+            held = [record for record in held if record.sequence > 1 or record.size >= SMALL_BYTES]
+        held.sort(key=lambda record: record.attrs.published_at)
         stores = {record.origin: record.store for record in held}  # each node's latest data folder
         gone = {node for node in stores if is_gone(query, node)}
         self._dirty |= {
@@ -277,12 +318,22 @@ class Succession:
         orphans = [
             record for record in lost[-_MAX_SCANNED:] if has_games(record) and not query.is_replaced(record)
         ]
-        self._dirty |= {
-            source_name(record.name): None for record in orphans if files_named(query, record.name)[1:]
-        }
+        names = {source_name(record.name) for record in orphans if files_named(query, record.name)[1:]}
+        before, self._examined = self._examined, {name: self._state_of_name(name) for name in sorted(names)}
+        self._dirty |= {name: None for name, state in self._examined.items() if state != before.get(name)}
         self._renamed = await self._find_renamed(orphans, held) if orphans else {}
         self._dirty |= {source_name(record.name): None for record in self._renamed}
-        self._unrelated = {pair for pair in self._unrelated if query.holds(pair[0])}
+        present = set(held)
+        self._unrelated = {
+            pair: True for pair, is_known in self._unrelated.items() if is_known and pair[0] in present
+        }
+
+    def _state_of_name(self, name: str) -> int:
+        """Return a hash that changes with the files of a name, and otherwise every `_RETRY` seconds."""
+        files = (
+            (_state_of(record), is_gone(self._query, record.origin)) for record in self._held_named(name)
+        )
+        return hash((trio.current_time() // _RETRY, self._query.successions.changes, *files))
 
     async def _find_renamed(
         self, orphans: list[Record], held: list[Record]
@@ -326,7 +377,9 @@ class Succession:
         return self._query.may_publish(pair.earlier.kind, name_of_decision(pair.earlier)) and not is_leaving
 
     def _can_decide(self, pair: _Pair) -> bool:
-        has_files = all(map(self._engine.store.path_of, (pair.earlier, pair.heir)))
+        store = self._engine.store
+        has_earlier = store.path_of(pair.earlier) is not None or pair.earlier in self._changed()
+        has_files = has_earlier and store.path_of(pair.heir) is not None
         return has_files and self._may_sign(pair)
 
     def _is_expected(self, pair: _Pair) -> bool:
@@ -341,11 +394,12 @@ class Succession:
         now = trio.current_time()
         if not pair.is_certain or now < pair.retry_at or not self._is_open(pair) or not self._may_sign(pair):
             return False
-        if self._query.is_comparing() and not self._query.contacts().has_compared:
+        if self._may_lack_decisions():
             return False
         others = self._other_deciders(pair)
-        holds = self._query.holds(pair.earlier)
-        before_us = [peer for peer in others if peer < self._engine.core.me or not holds]
+        holds = self._query.holds(pair.earlier) or pair.earlier in self._changed()
+        is_last = not holds or pair.heir.origin == self._query.name
+        before_us = [peer for peer in others if is_last or peer < self._engine.core.me]
         if now < pair.since + _FIRST_TURN + min(len(before_us), _MAX_TURNS // 2) * pair.turn:
             return False
         if not holds:
@@ -353,13 +407,15 @@ class Succession:
         return self._can_decide(pair)
 
     async def _decide(self, pair: _Pair) -> None:
+        heir = pair.heir
         try:
-            if not await self._decider.decide(pair.earlier, pair.heir):
-                self._unrelated.add((pair.earlier, _state_of(pair.heir)))
+            if not await self._decider.decide(pair.earlier, heir, compares=True):
+                self._unrelated[pair.earlier, _state_of(pair.heir)] = True
                 self._forget(pair.earlier)
         except (*UNREADABLE, RinggossipError) as error:
-            if not self._query.holds(pair.heir):
-                return  # It has a later version, which the next attempt reads.
+            if not self._query.holds(heir):
+                pair.retry_at = trio.current_time() + _POLL  # The next attempt reads its later version.
+                return
             pair.failure = describe(error)
             pair.retry_at = trio.current_time() + _RETRY * 2 ** min(pair.failures, 8)
             pair.failures += 1
@@ -401,6 +457,7 @@ class Succession:
                 nonlocal is_deciding
                 await self._decide(pair)
                 is_deciding = False
+                self._wake.set()
 
             while True:
                 self._wake = trio.Event()
@@ -415,13 +472,14 @@ class Succession:
                     is_deciding = True
                     nursery.start_soon(decide, pair)
                 is_busy = bool(self._held_back) or any(map(self._is_expected, self._pairs.values()))
-                with trio.move_on_after(_POLL if is_busy else math.inf):
+                with trio.move_on_after(
+                    _POLL + rest_after(10 * len(self._held_back)) / 10 if is_busy else math.inf
+                ):
                     await self._wake.wait()
 
     def _release(self) -> None:
-        for key in list(self._held_back):
-            visible = self._query.visible(key)
-            if visible is None or self._verdict(visible) is not Verdict.WAIT:
+        for key, record in list(self._held_back.items()):
+            if self._query.visible(key) != record or self._verdict(record) is not Verdict.WAIT:
                 del self._held_back[key]
                 self._mark(key)
 

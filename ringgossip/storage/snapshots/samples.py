@@ -378,6 +378,13 @@ def has_any_game(database: sqlite3.Connection, sample: Sample) -> bool:
     return False
 
 
+def tells_games_apart(sample: Sample) -> bool:
+    """Return whether the sampled games differ in more than a running number. With too few, they may."""
+    games = sample.games or []
+    is_numbered = all(isinstance(part, int) for game in games for part in game.key)
+    return len(games) < _NEWEST or not is_numbered or bool(sample.link or _telling_apart(sample))
+
+
 def overlap_of_copies(old: Path, new: Path) -> Overlap:
     """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`."""
     with open_copy(old) as earlier, open_copy(new) as later:

@@ -12,7 +12,7 @@ from tests.helpers.virtual.game_folders import files, games, play
 GAMES = {"kind": "games"}
 READER = {"role": "training", "deliver": [GAMES]}
 OLD = [f"old-{number}" for number in range(30)]
-each_format = pytest.mark.parametrize("name", ["s.db", "s.jsonl"])
+each_format = pytest.mark.parametrize("name", ["s.db", pytest.param("s.jsonl", marks=pytest.mark.release)])
 
 
 async def finds(machine, *expected):

@@ -219,6 +219,27 @@ def test_lost_data_folder_doubles_no_game(tmp_path, name, change, reader, player
     story(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("reader", "player", "keeps_files"),
+    [(READER, PLAIN_PLAYER, False), (READER, PLAIN_PLAYER, True), (FIRST, JOINED, True)],
+    ids=["replaced", "name", "token"],
+)
+def test_last_copy_that_an_exporter_has_migrated_counts_once(tmp_path, reader, player, keeps_files):
+    @on(a=reader, b=player)
+    async def story(start, a, b):
+        play(b, "s.db", *OLD)
+        await finds(a, *OLD)
+        await lose(b, keeps_files=keeps_files)
+        with closing(sqlite3.connect(a.work / "games" / files(a)[0], isolation_level=None)) as database:
+            database.execute("ALTER TABLE games ADD COLUMN excluded_from_training")
+        await until_async(lambda: "replica_written" in problems(a))
+        play(b, "s.db", "new")
+        await start(b)
+        await paths_keep_their_games(a, *OLD, "new")
+
+    story(tmp_path)
+
+
 @on(a=FIRST, b=JOINED)
 async def test_new_token_node_with_other_games_keeps_its_own_folder(start, a, b):
     await replace_player(start, b, a, "s.db")
@@ -233,6 +254,7 @@ def test_remainder_goes_when_its_games_come_back_on_a_late_volume(tmp_path, name
         await replace_player(start, b, a, name)
         await finds(a, *OLD, "new")
         play(b, f"restored/{name}", *OLD[:10])
+        await until_async(lambda: f"b/restored/{name}" in files(a))
         await finds(a, *OLD, "new")
 
     story(tmp_path)

@@ -70,7 +70,12 @@ def play(name: str, top: Path) -> Seen:
     with patch.dict(os.environ, PATH=f"{top}:{os.environ['PATH']}"), _instant_processes():
         virtual_time.run(main, 3600)
     without_ids = partial(re.sub, r"(?<=\.earlier-)[0-9a-f]{12}|(?<=\+)[0-9a-f]{8}(?=/)", "ID")
-    return {subject: list(map(without_ids, lines)) for subject, lines in seen.items() if lines}
+    without_signer = partial(re.sub, r"^[abc](?=/\w+\.earlier-)", "HOLDER")
+    return {
+        subject: [without_signer(without_ids(line)) for line in lines]
+        for subject, lines in seen.items()
+        if lines
+    }
 
 
 async def _play(setup: dict[str, Any], top: Path) -> Seen:
