@@ -72,7 +72,9 @@ class DeliveryFolder:
         for key in planner.all_keys() if planner.rules else ():
             planner.mark_artifact(key)
         for slot in list(planner.dirty):
-            if slot in planner.dirty:  # It may have been part of a swap.
+            if slot in planner.dirty and not planner.is_in_use(slot):
+                planner.begin(slot)  # Its file has the slot of a twin now.
+            elif slot in planner.dirty:  # It may have been part of a swap.
                 self._deliver_batch(core, planner, slot, now)
         planner.check_authors(now)
         for slot, search in planner.take_searches().items():

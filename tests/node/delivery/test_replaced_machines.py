@@ -4,6 +4,7 @@ import shutil
 import sqlite3
 import zipfile
 from contextlib import closing
+from random import Random
 from unittest.mock import patch
 
 import pytest
@@ -236,6 +237,29 @@ def test_last_copy_that_an_exporter_has_migrated_counts_once(tmp_path, reader, p
         play(b, "s.db", "new")
         await start(b)
         await paths_keep_their_games(a, *OLD, "new")
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("reader", "player"), [(READER, PLAIN_PLAYER), (FIRST, JOINED)], ids=["name", "token"]
+)
+def test_file_that_continues_is_not_sent_again(tmp_path, reader, player):
+    @on(a=reader, b=player)
+    async def story(start, a, b):
+        def received():
+            return a.peer.status()["counters"]["chunk_bytes_received"]
+
+        old = [Random(number).randbytes(50_000).hex() for number in range(80)]
+        path = play(b, "s.db", *old)
+        await finds(a, *old)
+        before = received()
+        await lose(b, keeps_files=True)
+        play(b, "s.db", "new")
+        await start(b)
+        await finds(a, *old, "new")
+        print("SENT", received() - before, before, path.stat().st_size)
+        assert received() - before < before / 4
 
     story(tmp_path)
 
