@@ -19,9 +19,11 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.node.engine import Engine
 from ringgossip.storage.snapshots.samples import (
+    Overlap,
     Sample,
     has_any_game,
     open_copy,
+    overlap_of_copies,
     take_sample,
     tells_games_apart,
 )
@@ -71,7 +73,9 @@ def overlap(earlier: Games, other: Games, *, is_same_name: bool) -> bool:
         return shares_mark or (is_same_name and _has_line(earlier, other))
     if not (shares_mark or is_same_name):
         return False
-    return _has_rows(other.file, earlier.rows) or _has_rows(earlier.file, other.rows)
+    if _has_rows(other.file, earlier.rows) or _has_rows(earlier.file, other.rows):
+        return True
+    return overlap_of_copies(earlier.file, other.file) is not Overlap.NONE  # VACUUM may have renumbered rows.
 
 
 class Samples:

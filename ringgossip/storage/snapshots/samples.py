@@ -382,7 +382,8 @@ def tells_games_apart(sample: Sample) -> bool:
     """Return whether the sampled games differ in more than a running number. With too few, they may."""
     games = sample.games or []
     is_numbered = all(isinstance(part, int) for game in games for part in game.key)
-    return len(games) < _NEWEST or not is_numbered or bool(sample.link or _telling_apart(sample))
+    has_moves = bool(sample.link) or sample.table == "game_moves"
+    return has_moves or len(games) < _NEWEST or not is_numbered or bool(_telling_apart(sample))
 
 
 def overlap_of_copies(old: Path, new: Path) -> Overlap:
