@@ -87,7 +87,9 @@ class Oracle:
             data = content(path)
             is_in_folder = path.name in CHECKPOINT
             history.reached["read " + ("a folder" if is_in_folder else path.suffix or path.name)] += 1
-            if data not in history.states and not any(log.startswith(data) for log in history.logs):
+            is_remainder = "+" in path.parent.name  # It may have only some games of its source.
+            is_finished = data in history.states or any(log.startswith(data) for log in history.logs)
+            if not (is_finished or is_remainder):
                 detail = "interrupted" if data in history.truncated else f"{len(data)} bytes: {data[:60]!r}"
                 yield Finding("unfinished file", machine.name, path.name, detail)
             if is_in_folder and any(

@@ -165,7 +165,7 @@ async def test_inbox_gets_no_file_again_that_was_taken(start, a, b):
 
 
 @each_format
-@pytest.mark.parametrize("is_off", [False, True])
+@pytest.mark.parametrize("is_off", [pytest.param(False, marks=pytest.mark.release), True])
 def test_file_that_its_user_recreates_is_replaced(tmp_path, name, is_off):
     @on(a=READER, b=PLAIN_PLAYER)
     async def story(start, a, b):
@@ -186,7 +186,9 @@ def test_file_that_its_user_recreates_is_replaced(tmp_path, name, is_off):
 
 
 @each_format
-@pytest.mark.parametrize("change", ["grown", "cleaned up", "renamed"])
+@pytest.mark.parametrize(
+    "change", ["grown", "cleaned up", pytest.param("renamed", marks=pytest.mark.release)]
+)
 @pytest.mark.parametrize(
     ("reader", "player"), [(READER, PLAIN_PLAYER), (FIRST, JOINED)], ids=["name", "token"]
 )
