@@ -69,7 +69,7 @@ class OwnFiles:
             await self._wake.wait()
             with trio.move_on_after(_MAX_WAIT):
                 await trio.sleep(_POLL)
-                while query.is_comparing() or any(map(self._is_coming, query.listed("games"))):
+                while query.is_learning_catalog() or any(map(self._is_coming, query.listed("games"))):
                     await trio.sleep(_POLL + rest_after(query.catalog_size()) / 100)
             self._wake = trio.Event()
             asked, self._asked = list(self._asked), {}

@@ -138,8 +138,7 @@ class Succession:
 
     def _may_lack_decisions(self) -> bool:
         """Return whether the catalog is being read for the first time since the start."""
-        is_reading = self._query.is_comparing() or self._query.is_bucket_loading()
-        return is_reading and not self._query.contacts().has_compared
+        return self._query.is_learning_catalog() and not self._query.contacts().has_compared
 
     async def save_changed(self, earlier: Record, heir: Record) -> ArtifactKey | None:
         """Make a changed last copy a remainder, before a new file takes its path; return the remainder's key.

@@ -12,7 +12,6 @@ from ringgossip.content.extracts import is_extract
 from ringgossip.content.names import require_artifact_name
 from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.saves import partners_of
-from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.folders.mirror.resuming import (
     ResumePoint,
@@ -241,7 +240,6 @@ class VersionVerbs:
         if there:
             warning = "; ".join(filter(None, [there[-1].warning, *about_folder]))
             there[-1] = there[-1]._replace(warning=warning)
-        there = await self._own_games_in_no_folder(kind, deadline) + there
         unread = self._query.first_read_warning(trio.current_time())
         if not unread and self._query.may_be_outdated():
             unread = (
@@ -342,30 +340,6 @@ class VersionVerbs:
                     nursery.start_soon(deliver, record)
         if errors:
             raise errors[0]
-
-    async def _own_games_in_no_folder(self, kind: str, deadline: float) -> list[LocatedVersion]:
-        """Fetch the games that this node published before a restore. No delivery brings them back."""
-        if not KINDS[kind].has_games:
-            return []
-        query = self._query
-        shares = [folder.share for folder in self._shares.folders() if folder.share.kind == kind]
-        found = []
-        for record in list(query.listed(kind)) if shares else ():
-            if record.origin != self._engine.core.name or query.is_ours(record):
-                continue
-            if is_extract(record.key) or is_bundle(record) or record.attrs.offloaded or record.attrs.renamed:
-                continue
-            is_back = any([await trio.Path(share.folder / record.name).exists() for share in shares])
-            if is_back or query.winning_version([record]) is None:
-                continue
-            artifact = await self.wait_for(kind, record.name, origin=record.origin, timeout=_until(deadline))
-            warning = (
-                "a node's own games are never delivered to it: before your program starts, copy those that "
-                f"you need from the paths in {self._engine.store.data} to {shares[0].folder}"
-            )
-            assert artifact.path is not None
-            found.append(LocatedVersion(record, Path(artifact.path), warning))
-        return found
 
     async def _meet_members(self, seconds: float) -> None:
         """Give earlier members time to answer after a start. Requests wait only on a node with seeds."""

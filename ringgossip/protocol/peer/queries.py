@@ -326,6 +326,10 @@ class Queries(MemberQueries):
         """Return whether a comparison of catalogs is running, or its records are not all admitted."""
         return not self._m.anti_entropy.is_settled() or bool(self._m.admission.waiting())
 
+    def is_learning_catalog(self) -> bool:
+        """Return whether records may be on their way from a member or the bucket."""
+        return (self.is_comparing() and len(self.alive()) > 1) or self.is_bucket_loading()
+
     def may_be_outdated(self) -> bool:
         """Return whether this node remembers members, but has heard no member or bucket since its start."""
         contacts = self.contacts()

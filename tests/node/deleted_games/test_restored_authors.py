@@ -69,7 +69,8 @@ def test_holder_keeps_what_the_author_lost(tmp_path, lost_runs, runs_alone):
         await start(a)
         await trio.sleep(90)
         assert lost <= labels_in(b.data / "replicas")
-        assert b.listed_labels() == labels_in(a.work)
+        assert b.listed_labels() - lost == labels_in(a.work)
+        assert {label for label in lost if "games" in label} <= b.listed_labels()
         at_rest = sequences(a)
         await trio.sleep(60)
         assert sequences(a) == at_rest

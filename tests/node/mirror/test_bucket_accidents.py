@@ -256,7 +256,7 @@ async def test_wait_warns_of_half_a_step_folder(start: Start, a) -> None:
 
 
 @on(a={"share": [{"kind": "games"}], "deliver": [{"kind": "games"}]})
-async def test_restored_node_is_shown_its_own_games(start: Start, a) -> None:
+async def test_restored_node_that_is_alone_gets_its_own_games(start: Start, a) -> None:
     await add_bucket(start, a)
     await save(a, "games/own.jsonl", text="{}\n")
     await a.stop()
@@ -264,9 +264,7 @@ async def test_restored_node_is_shown_its_own_games(start: Start, a) -> None:
     (a.work / "games/own.jsonl").unlink()
     await start(a)
     [games] = await a.peer.wait_for_all("games")
-    assert "never delivered" in games.warning and Path(games.path).read_text() == "{}\n"
-    shutil.copy(games.path, a.work / "games")
-    assert await a.peer.wait_for_all("games") == []
+    assert Path(games.path) == a.work / "games/a/own.jsonl" and Path(games.path).read_text() == "{}\n"
 
 
 @on(a=MIRROR, b={})
