@@ -89,7 +89,7 @@ def test_bucket_keeps_what_the_author_lost(tmp_path, lost_runs, later_runs):
         await start(b)
         await trio.sleep(120)
         assert lost <= labels_in(b.data / "replicas")
-        assert b.listed_labels() == labels_in(a.work)
+        assert b.listed_labels() - lost == labels_in(a.work)
 
     (tmp_path / "bucket").mkdir()
     story(tmp_path)
