@@ -78,6 +78,8 @@ class DiskHost(Protocol):
 
     def next(self, call: Callable[[], None]) -> None: ...
 
+    before_new_file: Callable[[Record, Record, Callable[[], None]], None]
+
 
 def explain(error: Exception) -> str:
     """Describe an error in one line; use the exception's type name if it has no message."""
@@ -403,6 +405,18 @@ class DiskEffects:
 
     def finalise(self, effect: Finalise) -> None:
         """Make a completely downloaded version visible."""
+        record = effect.record
+        changed = (earlier for earlier in self._store.awaiting_repair() if earlier.key == record.key)
+        earlier = (
+            self._host.core.query.visible(record.key) if effect.keep_predecessor else next(changed, None)
+        )
+        is_next = earlier is not None and earlier.sequence <= record.sequence
+        if earlier is not None and is_next and earlier.attrs.began_at != record.attrs.began_at:
+            self._host.before_new_file(earlier, record, lambda: self._finalise(effect))
+        else:
+            self._finalise(effect)
+
+    def _finalise(self, effect: Finalise) -> None:
         record = effect.record
         self._partials.pop(record.root, None)
 
