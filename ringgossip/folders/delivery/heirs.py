@@ -40,7 +40,7 @@ def may_be_gone(query: Queries, earlier: Record, later: Record, now: float) -> b
 
 def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
     """Map the last version of each earlier file among those of one artifact to the first of the next file."""
-    pairs = {}
+    pairs: dict[Record, Record] = {}
     ordered = sorted(versions, key=lambda record: record.sequence)
     began = [record.attrs.began_at for record in ordered]
     for at, heir in enumerate(ordered):
@@ -50,11 +50,10 @@ def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
         lost = [
             record
             for record in ordered[:at]
-            if record.attrs.began_at == began[at - 1]
             if record.store != heir.store or record.attrs.resumed_at < began[at]
         ]
         if lost:
-            pairs[lost[-1]] = heir
+            pairs.setdefault(lost[-1], heir)
     return pairs
 
 

@@ -62,6 +62,7 @@ from ringgossip.protocol.catalog.drafts import (
     draft_of,
     following,
     has_gone_back,
+    is_begun_apart,
     is_clearly_later,
     is_found_again,
     is_leftover,
@@ -631,9 +632,14 @@ class Authorship:
         return is_only_found and has_ended and ours.root == earlier.root and not KINDS[ours.kind].live
 
     def has_passed(self, lost: Record) -> bool:
-        """Return whether our newest version has passed one that a restore took from us, in the same epoch."""
+        """Return whether our newest version has passed one that a restore took from us, unaware of it."""
         ours = self._catalog.get(lost.key) if lost.store == self._store else None
-        return ours is not None and descent(lost, ours) is Descent.FORKED
+        if ours is None:
+            return False
+        found = descent(lost, ours)
+        is_from_later_file = lost.attrs.began_at > ours.attrs.began_at  # after an earlier restore
+        is_unaware = is_from_later_file and ours.attrs.resumed_at > lost.attrs.began_at
+        return found is Descent.FORKED or (found is Descent.RESTORED and is_unaware)
 
     def on_sequence_conflict(self, lost: Record, now: float) -> Out:
         """Sign above a record of ours that this store never wrote, and that it has tied with or passed."""
@@ -650,7 +656,7 @@ class Authorship:
         if not KINDS[ours.kind].live and (is_leftover(ours.attrs, lost) or self._is_from_backup(ours, lost)):
             return self.publish(rollback_draft(REPUBLICATION, lost, lost, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), recreated=True, forced=True, stamp=ours.stamp)
-        if KINDS[ours.kind].has_games and ours.attrs.began_at == lost.attrs.began_at:
+        if KINDS[ours.kind].has_games and not is_begun_apart(ours.attrs, lost.attrs.began_at):
             draft = replace(draft, attrs=ours.attrs._replace(began_at=ours.attrs.resumed_at))
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 

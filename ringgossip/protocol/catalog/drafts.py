@@ -174,11 +174,18 @@ def with_beginning(known: Record | None, draft: Draft, *, is_lost: bool) -> Draf
         began_at = before
     elif not is_lost or known.root == draft.root:
         began_at = max(before, attrs.began_at)
-    elif attrs.began_at not in (0, before):
+    elif is_begun_apart(attrs, before):
         began_at = attrs.began_at  # We had begun it before we heard of `known`.
     else:
         began_at = max(before + 1, attrs.resumed_at or attrs.published_at)
     return replace(draft, attrs=attrs._replace(began_at=began_at))
+
+
+def is_begun_apart(attrs: VersionAttributes, lost_began_at: int) -> bool:
+    """Return whether our file has a `began_at` of its own, and not one that a restore has brought back."""
+    if attrs.began_at in (0, lost_began_at):
+        return False
+    return attrs.began_at > lost_began_at or attrs.began_at >= attrs.resumed_at  # The clock may be behind.
 
 
 def has_earlier_epoch(record: Record) -> bool:

@@ -51,6 +51,17 @@ async def paths_keep_their_games(machine, *expected):
     assert all(game in games_in(machine.work / "games" / path) for game, path in first_paths.items())
 
 
+def back_up(machine):
+    for folder in (machine.data, machine.work):
+        shutil.copytree(folder, f"{folder}.snapshot", symlinks=True)
+
+
+async def restore(machine):
+    await lose(machine)
+    for folder in (machine.data, machine.work):
+        shutil.copytree(f"{folder}.snapshot", folder, symlinks=True)
+
+
 def remainders(machine):
     return [artifact for artifact in machine.peer.artifacts("games") if ".earlier-" in artifact.name]
 
@@ -315,18 +326,48 @@ def test_games_that_a_restored_player_has_lost_get_a_file_of_their_own(tmp_path,
         play(b, name, *OLD)
         await finds(a, *OLD)
         await b.stop(cleanly=True)
-        snapshots = {folder: shutil.copytree(folder, f"{folder}.snapshot") for folder in (b.data, b.work)}
+        back_up(b)
         await start(b)
         play(b, name, "later", "last")
         await finds(a, *OLD, "later", "last")
-        await lose(b)
-        for folder, snapshot in snapshots.items():
-            shutil.copytree(snapshot, folder)
+        await restore(b)
         await start(b)
         await trio.sleep(plays_after)
         play(b, name, "new")
         await finds(a, *OLD, "later", "last", "new")
         assert games_in(a.work / "games/b" / name) == [*OLD, "new"]
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize("unaware", [1, 2, 3], ids=["below", "tied with", "past"])
+def test_player_that_is_restored_twice_from_one_snapshot_doubles_no_game(tmp_path, unaware):
+    """It publishes some versions before it hears of those from after the first restore."""
+
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        play(b, "s.jsonl", *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await start(b)
+        play(b, "s.jsonl", "first")
+        await finds(a, *OLD, "first")
+        await restore(b)
+        await start(b)
+        await trio.sleep(10)
+        play(b, "s.jsonl", "second")
+        await finds(a, *OLD, "first", "second")
+        await a.stop(cleanly=True)
+        await restore(b)
+        await start(b)
+        new = [f"new-{number}" for number in range(unaware)]
+        for game in new:
+            play(b, "s.jsonl", game)
+            await b.peer.publish("games", b.work / "games/s.jsonl", copies=0)
+        await start(a)
+        await finds(a, *OLD, "first", "second", *new)
+        assert games_in(a.work / "games/b/s.jsonl") == [*OLD, *new]
 
     story(tmp_path)
 
