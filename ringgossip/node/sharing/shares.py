@@ -12,8 +12,9 @@ import trio
 from ringgossip._base.text import names_text
 from ringgossip.config import ShareFolder
 from ringgossip.config.folder_flags import has_folder
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.mirror.save_report import guesses, saves_to_json
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
@@ -274,10 +275,26 @@ class Shares:
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
         )
         self._entries[share] = folder.settling
+        if KINDS[share.kind].has_games and not share.as_:
+            engine.events.subscribe(partial(self._publish_if_restored, folder))
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)
         if share.fetch:
             fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)
             nursery.start_soon(keep_running, f"fetching {share.fetch}", fetched.run)
+
+    def _publish_if_restored(self, folder: SharedFolder, event: Event) -> None:
+        """Claim an unchanged file anew if we hear of a later version of it, and our programs read games.
+
+        A holder then decides which games only that version has, and those are delivered here.
+        """
+        core, kind = self._engine.core, folder.share.kind
+        if not isinstance(event, ArtifactAnnounced) or not event.artifact.startswith(f"{kind}/{core.name}/"):
+            return
+        record = core.query.record(ArtifactKey.of_text(event.artifact))
+        if record is None or not core.query.is_from_earlier_data_folder(record):
+            return
+        if any(rule.matches(kind, record.name) for rule in self._engine.config.deliver):
+            folder.publish_again(record.name)
 
     def _renames_of(self, share: ShareFolder, nursery: trio.Nursery) -> RenamedGames | None:
         """Return what follows an entry's files of games. A file may move from one entry to another."""

@@ -374,6 +374,12 @@ class SharedFolder:
         with trio.move_on_at(self._rested_at if is_due else poll_at) as self._pause:
             await self._scan_now.wait()
 
+    def publish_again(self, name: str) -> None:
+        """Have a file published although it has not changed."""
+        if name in self.settling.seen:
+            self.settling.try_again(name)
+            self._scan_at_once()
+
     def _wake(self) -> None:
         self._changed.set()
 

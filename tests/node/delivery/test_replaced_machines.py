@@ -264,14 +264,13 @@ def test_file_that_continues_is_not_sent_again(tmp_path, reader, player):
             return a.peer.status()["counters"]["chunk_bytes_received"]
 
         old = [Random(number).randbytes(50_000).hex() for number in range(80)]
-        path = play(b, "s.db", *old)
+        play(b, "s.db", *old)
         await finds(a, *old)
         before = received()
         await lose(b, keeps_files=True)
         play(b, "s.db", "new")
         await start(b)
         await finds(a, *old, "new")
-        print("SENT", received() - before, before, path.stat().st_size)
         assert received() - before < before / 4
 
     story(tmp_path)
@@ -368,6 +367,28 @@ def test_player_that_is_restored_twice_from_one_snapshot_doubles_no_game(tmp_pat
         await start(a)
         await finds(a, *OLD, "first", "second", *new)
         assert games_in(a.work / "games/b/s.jsonl") == [*OLD, *new]
+
+    story(tmp_path)
+
+
+@each_format
+def test_restored_trainer_gets_the_lost_games_of_a_file_that_it_no_longer_writes(tmp_path, name):
+    @on(a=READER, b=JOB_TRAINER)
+    async def story(start, a, b):
+        play(b, f"job/{name}", *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await start(b)
+        play(b, f"job/{name}", "later")
+        await finds(a, *OLD, "later")
+        await a.stop(cleanly=True)
+        await restore(b)
+        await start(b)
+        await trio.sleep(10)  # Its first scan finds nothing new.
+        await start(a)
+        await finds(b, *OLD, "later")
+        await finds(a, *OLD, "later")
 
     story(tmp_path)
 
