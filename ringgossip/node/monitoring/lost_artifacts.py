@@ -3,15 +3,29 @@
 from ringgossip._base.text import names_text
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey
+from ringgossip.content.successions import file_id
 from ringgossip.kinds import KINDS
 from ringgossip.node.stand_ins import is_stood_in_for
 from ringgossip.problems import NOTE, Problem, problem
 from ringgossip.protocol.peer.queries import Queries
 
 
+def _is_continued(query: Queries, key: ArtifactKey) -> bool:
+    """Return whether an heir has all games that a holder could compare, and as many as the newest version."""
+    record = query.record(key)
+    if record is None or not query.is_replaced(record):
+        return False
+    found = query.successions.about(key.name, file_id(record))
+    if found is None or not found[0].withdrawn or (heir := query.successions.heir_of(found[1])) is None:
+        return False
+    had, has = record.metadata.get("games_total"), heir.metadata.get("games_total")
+    return isinstance(had, int) and isinstance(has, int) and has >= had
+
+
 def lost_artifacts(query: Queries, now: float) -> list[Problem]:
     """Return one problem for all of them. It names models first, and what has no version left at all."""
-    keys = [key for key in query.without_holder() if not is_stood_in_for(query, key)]
+    unheld = query.without_holder()
+    keys = [key for key in unheld if not (is_stood_in_for(query, key) or _is_continued(query, key))]
     if not keys:
         return []
 

@@ -277,6 +277,22 @@ def test_file_that_continues_is_not_sent_again(tmp_path, reader, player):
 
 
 @on(a=FIRST, b=JOINED)
+async def test_last_version_that_nobody_fetched_is_not_missed_once_its_file_continues(start, a, b):
+    play(b, "s.db", *OLD)
+    await finds(a, *OLD)
+    with patch.object(Lifecycle, "start", return_value=[]):  # No download begins.
+        play(b, "s.db", "announced")
+        await until_async(lambda: next(a.peer._engine.core.query.listed("games")).sequence == 2)
+        await lose(b, keeps_files=True)
+    play(b, "s.db", "new")
+    await start(b)
+    await finds(a, *OLD, "announced", "new")
+    await trio.sleep(30)
+    await a.peer.wait_for_all("games", timeout=10)
+    assert "artifacts_lost" not in problems(a)
+
+
+@on(a=FIRST, b=JOINED)
 async def test_new_token_node_with_other_games_keeps_its_own_folder(start, a, b):
     await replace_player(start, b, a, "s.db")
     await paths_keep_their_games(a, *OLD, "new")
