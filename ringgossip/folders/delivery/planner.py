@@ -294,6 +294,8 @@ class Planner:
             for twin in self._twins.of(key) if key.origin == self.query.name else ():
                 for leftover in self.replaced.leftovers(twin.key):
                     self.schedule(leftover)
+                if (rule := self.rule_for(twin.key)) is not None:
+                    self.schedule(self._own_slot(rule, twin.key))  # Its delivery may be under way.
         if slot is not None:
             return
         self._renames.note_if_excluded(key)
@@ -345,7 +347,7 @@ class Planner:
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
         self.replaced.schedule_waiting()
-        for key in self._twins.take_returned():
+        for key in self._twins.take_changed():
             self.mark_artifact(key)
         self._saves.check_all(now)
         self._order.check_all(now)

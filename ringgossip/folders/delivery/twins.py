@@ -24,7 +24,7 @@ class Twins:
     def __init__(self, query: Queries, entry_of: Callable[[Slot], DeliveredPath | None]) -> None:
         self._query = query
         self._entry_of = entry_of
-        self._gone: dict[str, None] = {}  # the authors of the twins that have taken another's place
+        self._was_gone: dict[str, bool] = {}  # for the authors on whose absence a slot depends
 
     def _current(self, key: ArtifactKey) -> Record | None:
         """A twin that has grown remains one until its next version is here, and can be compared."""
@@ -48,22 +48,34 @@ class Twins:
         if not twins or (record := self._current(key)) is None:
             return slot
         has_games = KINDS[key.kind].has_games
+        if has_games and key.origin == query.name:
+            return slot  # Its twins take this slot, so it must not take theirs.
+        ours = next((twin for twin in twins if has_games and twin.origin == query.name), None)
+        if ours is not None and not query.successions.is_replaced(ours):
+            if self._gives_way(record, ours) and (our_slot := own_slot_of(ours.key)).origin:
+                return our_slot  # Programs have that file already.
+            twins = [twin for twin in twins if twin is not ours and not self._gives_way(twin, ours)]
         is_delivered = self._is_delivered(record, slot)
         for twin in twins:
             earlier = min(record, twin, key=_order)
             if not is_gone(query, earlier.origin) or query.successions.is_replaced(twin):
                 continue
             theirs = own_slot_of(twin.key)
-            if has_games and twin.origin == query.name:
-                stands_in = True  # Programs have that file already.
-            elif self._is_delivered(twin, theirs):
+            if self._is_delivered(twin, theirs):
                 stands_in = not is_delivered or (has_games and twin is earlier)
             else:
                 stands_in = not is_delivered and twin is earlier and query.holds(twin)
             if stands_in and theirs.origin:
-                self._gone[earlier.origin] = None
+                self._was_gone.setdefault(earlier.origin, True)
                 return theirs
         return slot
+
+    def _gives_way(self, record: Record, ours: Record) -> bool:
+        """Return whether a twin of our games gets their slot. Its author may be us, and not missed yet."""
+        author = min(record, ours, key=_order).origin
+        has_gone = is_gone(self._query, author)
+        self._was_gone.setdefault(author, has_gone)
+        return has_gone
 
     def _is_delivered(self, record: Record, slot: Slot) -> bool:
         entry = self._entry_of(slot)
@@ -77,10 +89,12 @@ class Twins:
         living = (twin for twin in earlier if not is_gone(self._query, twin.origin))
         return any(may_be_gone(self._query, twin, record, now) for twin in living)
 
-    def take_returned(self) -> Iterator[ArtifactKey]:
-        """Yield the twins whose slots have changed because an author is back."""
-        for author in [author for author in self._gone if not is_gone(self._query, author)]:
-            del self._gone[author]
+    def take_changed(self) -> Iterator[ArtifactKey]:
+        """Yield the twins whose slots have changed because an author has gone, or is back."""
+        for author, was_gone in list(self._was_gone.items()):
+            if is_gone(self._query, author) == was_gone:
+                continue
+            del self._was_gone[author]
             for record in list(self._query.authored(author).values()):
                 if twins := self.of(record.key):
                     yield from (twin.key for twin in (record, *twins))

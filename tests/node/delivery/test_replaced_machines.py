@@ -292,6 +292,23 @@ async def test_last_version_that_nobody_fetched_is_not_missed_once_its_file_cont
     assert "artifacts_lost" not in problems(a)
 
 
+@pytest.mark.parametrize("is_off_for", [0, 60])
+def test_token_trainer_that_keeps_its_files_finds_their_games_once(tmp_path, is_off_for):
+    @on(a=FIRST, b=JOINED | {"deliver": [GAMES]})
+    async def story(start, a, b):
+        play(b, "s.db", *OLD)
+        await finds(a, *OLD)
+        for _ in range(2):
+            await lose(b, keeps_files=True)
+            await trio.sleep(is_off_for)
+            await start(b)
+            await trio.sleep(30)
+            await b.peer.wait_for_all("games", timeout=10)
+            assert files(b) == ["s.db"]
+
+    story(tmp_path)
+
+
 @on(a=FIRST, b=JOINED)
 async def test_new_token_node_with_other_games_keeps_its_own_folder(start, a, b):
     await replace_player(start, b, a, "s.db")
