@@ -6,7 +6,7 @@ PARTS = {
     "Guides": {
         "start-a-cluster": "install it, and connect two machines",
         "try-it-on-one-machine": "let folders stand in for machines",
-        "name-your-own-folders": "send weights and a data set out, and rollouts back",
+        "name-your-own-folders": "reinforcement learning: weights out, and rollouts back",
         "change-settings": "write a node.yaml, and restart a peer",
         "add-a-second-trainer": "let another machine publish checkpoints",
         "replace-rsync": "the flags for your loop, and what differs",
@@ -52,7 +52,7 @@ PARTS = {
         "version-history": "what you can bring back, and for how long",
         "disk-space": "how much you need, and what takes it",
         "data-folder-and-bucket": "what is stored there",
-        "security": "rights, quotas and the threat model",
+        "security": "rights, secrets, quotas and the threat model",
         "stories": "the simulator's keys, faults, promises and measures",
         "changelog": "what each release brings, and the steps of an upgrade",
     },
