@@ -9,6 +9,7 @@ from ringgossip._base.text import printable
 from ringgossip.events import ArtifactAnnounced, ArtifactDelivered, ArtifactExpired, Event
 from ringgossip.folders.delivery.shown import Standing
 from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.status.run import HISTORY_STEP, Reader
 from ringgossip.wire.messages import HISTORY_POINTS
@@ -38,23 +39,29 @@ class Readers:
         """Refresh the rows after each change, and for as long as a folder is behind."""
         while True:
             self._changed = trio.Event()
+            # No event says that a deleted checkpoint has left a folder, but that ends a batch too.
+            changes = [self._changed, *(folder.batch_ended for _, folder in self._folders())]
             began = time.thread_time()
             is_behind = any(row.saves_behind for row in self.refresh())
             await trio.sleep(max(_MIN_PAUSE, (time.thread_time() - began) / _MAX_SHARE))
             if not is_behind:
-                await self._changed.wait()
+                await _wait_for_any(changes)
 
     def refresh(self) -> list[Reader]:
         """Give the core a row for each folder and kind with checkpoints, and return those."""
         rows = []
-        delivered = {rule.kind for rule in self._engine.config.deliver}
-        for kind in filter(delivered.__contains__, self._query.checkpoints.kinds()):
-            for folder in self._deliveries.getting(kind):
-                standing = folder.checkpoints.standing(kind)
-                if standing.shown is not None or standing.saves_behind:
-                    rows.append(self._row(kind, printable(str(folder.folder.absolute())), standing))
+        for kind, folder in self._folders():
+            standing = folder.checkpoints.standing(kind)
+            if standing.shown is not None or standing.saves_behind:
+                rows.append(self._row(kind, printable(str(folder.folder.absolute())), standing))
         self._engine.core.report_readers(rows)
         return rows
+
+    def _folders(self) -> list[tuple[str, Destination]]:
+        """Return each kind that has checkpoints, with each folder that gets it."""
+        delivered = {rule.kind for rule in self._engine.config.deliver}
+        kinds = filter(delivered.__contains__, self._query.checkpoints.kinds())
+        return [(kind, folder) for kind in kinds for folder in self._deliveries.getting(kind)]
 
     def _row(self, kind: str, folder: str, standing: Standing) -> Reader:
         now = trio.current_time()
@@ -83,3 +90,13 @@ class Readers:
         steps = range(max(min(peaks), step - HISTORY_POINTS + 1), step + 1)
         self._peaks[key] = {at: peaks.get(at, 0) for at in steps}
         return tuple(self._peaks[key].values())
+
+
+async def _wait_for_any(events: list[trio.Event]) -> None:
+    async def wait(event: trio.Event) -> None:
+        await event.wait()
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for event in events:
+            nursery.start_soon(wait, event)

@@ -78,6 +78,19 @@ async def test_slow_reader_is_behind_by_the_saves_that_it_has_missed(run: Run) -
     assert f'reader_behind_saves{{folder="{reader["folder"]}",kind="models",reader="b"}} 2.0' in metrics
 
 
+@on_peers()
+async def test_reader_reports_the_earlier_step_once_the_diverged_ones_have_left_its_folder(run: Run) -> None:
+    for step in (1, 2, 3):
+        await run.save(f"step-{step}.pt")
+    await run.save(delete="step-3.pt", rest=0)
+    with trio.fail_after(90):
+        while "step-3.pt" in run.delivered():
+            await trio.sleep(0.1)
+    await trio.sleep(1.5)
+    [reader] = (await run.a.peer.cluster())["readers"]
+    assert (reader["checkpoint"], reader["saves_behind"]) == ("step-2.pt", 0)
+
+
 @pytest.mark.release
 @on(fast=WORKER, slow=WORKER, t=TRAINER)
 async def test_queue_shows_its_rate_by_worker_and_has_no_checkpoints(start, fast, slow, t):
