@@ -187,9 +187,12 @@ class Checkpoints:
         return [] if window is None else window.newest_first()
 
     def is_current(self, file: Record) -> bool:
-        """Return whether a version is listed, and not overwritten."""
+        """Return whether a version is listed, and neither overwritten nor hidden by a later deletion."""
         newest = self._catalog.get(file.key)
         if newest is None or self._catalog.unlisted(newest):
+            return False
+        # A second trainer has saved a step under this name, and deleted it. No reader goes back to this one.
+        if self._catalog.latest(file.kind, file.name) is None:
             return False
         return publication_of(newest) == publication_of(file)
 

@@ -9,8 +9,9 @@ import trio
 from ringgossip.errors import TimedOut
 from ringgossip.service.pages import pages_of
 from tests.helpers.mirrors.mirror_run import Run, on_peers, write
+from tests.helpers.mirrors.training import MIRROR, PLAYER
 from tests.helpers.virtual.queues import TRAINER, WORKER, folder, put, take
-from tests.helpers.virtual.scenarios import on
+from tests.helpers.virtual.scenarios import on, save, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SLOW = {"receive_bytes_per_second": 20_000}
@@ -89,6 +90,21 @@ async def test_reader_reports_the_earlier_step_once_the_diverged_ones_have_left_
     await trio.sleep(1.5)
     [reader] = (await run.a.peer.cluster())["readers"]
     assert (reader["checkpoint"], reader["saves_behind"]) == ("step-2.pt", 0)
+
+
+@on(a=MIRROR, b=PLAYER, c=MIRROR | PLAYER)
+async def test_no_reader_is_behind_a_lost_trainers_step_that_a_rollback_has_ended(start, a, b, c):
+    for step in (1, 2):
+        await save(a, f"models/step-{step}.pt")
+    await a.stop()
+    await trio.sleep(60)
+    await save(c, "models/step-2.pt")
+    await c.peer.rollback("models", "step-1.pt", 1, save=True)
+    await trio.sleep(30)
+    assert tree(b) == ["models/step-1.pt"]
+    view = await c.peer.cluster()
+    assert [row["checkpoint"] for row in view["checkpoints"]] == ["step-1.pt"]
+    assert {(row["checkpoint"], row["saves_behind"]) for row in view["readers"]} == {("step-1.pt", 0)}
 
 
 @pytest.mark.release
