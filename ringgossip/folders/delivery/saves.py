@@ -273,7 +273,9 @@ class SaveDeliveries:
         ):
             return Decision(newest, note=_AHEAD, is_torn=is_torn)
         else:
-            note = _LOST if is_torn else _note_if_late(waited)
+            # A save also looks torn while its records are on their way, which takes long for thousands.
+            may_be_arriving = waited < _TORN_SECONDS and self._author_still_has(newest, now)
+            note = _LOST if is_torn and not may_be_arriving else _note_if_late(waited)
         # `newest` has to wait. Meanwhile deliver `record`, from an earlier save, if that is progress.
         entry = self._folder.entry(slot)
         if record is None or not versions.lacks(slot, record) or self._awaits_shards(record, versions):

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from ringgossip.folders.delivery import saves as delivering_saves
+from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from tests.helpers.mirrors.companion_files import LARGE, SLOW, always, write
 from tests.helpers.mirrors.mirror_run import REST, Run, on_peers
@@ -112,6 +113,23 @@ async def test_last_whole_save_stays_if_a_killed_one_overwrites_an_unsent_file(r
     await run.nursery.start(run.a.run)  # It finds that its copy is gone.
     await trio.sleep(200)
     assert steps(run.b) == [1, 1] and "no living node has" in str(run.b.peer.status()["problems"])
+
+
+@on_peers()
+async def test_file_whose_record_is_on_its_way_is_not_reported_as_lost(run: Run) -> None:
+    """The records of a save of thousands of files arrive for half a minute."""
+    offer = Admission.offer
+
+    def without_optimizer(admission, records, sender):
+        return offer(admission, [record for record in records if OPTIMIZER not in repr(record)], sender)
+
+    await save(run.a, 1)
+    await until_quiet(REST)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Admission, "offer", without_optimizer)
+        await save(run.a, 2)
+        await trio.sleep(30)
+    assert steps(run.b) == [1, 1] and "still to arrive" in str(run.b.peer.status()["problems"])
 
 
 @on_peers()
