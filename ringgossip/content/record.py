@@ -391,7 +391,7 @@ def dropped_protections(wanted: VersionAttributes, signed: VersionAttributes) ->
     return losses
 
 
-@lru_cache(maxsize=4096)  # Many rules go through the files of a save, and through those of the one before.
+@lru_cache(maxsize=16384)  # Many rules go through the files of a save, and through those of the one before.
 def _attrs_of(body: bytes) -> VersionAttributes:
     return _attrs(msgpack.unpackb(body, use_list=False, strict_map_key=False))
 

@@ -27,7 +27,7 @@ from typing import Final
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.disks import threshold
-from ringgossip._base.passes import SMALL_BYTES
+from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import is_overwritten
 from ringgossip.content.record import ArtifactKey, Record
@@ -232,7 +232,7 @@ class Trash:
         self._ungrouped[record] = None
         self._by_key.setdefault(record.key, {})[record.root] = record
         self.size += save.on_disk
-        self._due = min(self._due, now + _DELAY)
+        self._schedule_check_after_arrival(now)
         if (
             record not in self._packed
             and record.size >= threshold(SMALL_BYTES)
@@ -270,7 +270,7 @@ class Trash:
         Also schedule a check, because the new version leaves the trash less room under `keep:` and `quota:`.
         """
         if self._saves:
-            self._due = min(self._due, now + _DELAY)
+            self._schedule_check_after_arrival(now)
         if record in self._save_of:
             return self.forget(record)
         return self._drop_duplicate(record)
@@ -347,6 +347,10 @@ class Trash:
                     self._await_packing(record, now)
         self._packed = packed
         self.on_limits_changed(now)
+
+    def _schedule_check_after_arrival(self, now: float) -> None:
+        """A check walks through whole saves, and the thousands of files of one arrive for a minute."""
+        self._due = min(self._due, now + _DELAY + rest_after(len(self._save_of)))
 
     def on_limits_changed(self, now: float) -> None:
         """Check soon, because of a reload, or because a download has found no room."""

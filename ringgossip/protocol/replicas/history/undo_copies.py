@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from ringgossip._base.disk_use import DiskUse
+from ringgossip._base.passes import rest_after
 from ringgossip.content.markers import is_marker
 from ringgossip.content.order import is_older, position
 from ringgossip.content.record import ArtifactKey, Record
@@ -80,6 +81,7 @@ class UndoCopies:
         self._keep = keep
         self._ended_versions = context.ended_versions
         self._freed_since_reading = 0  # bytes removed since the last reading of the disk
+        self._checked = 0  # copies in the last check
         self._due = NEVER
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
@@ -160,8 +162,11 @@ class UndoCopies:
         return [flag_rows.store_set_aside(key, _DELETE_ROW)]
 
     def schedule_check(self, now: float) -> None:
-        """Schedule a check, because there may be a new undo copy."""
-        self._due = min(self._due, now + _DELAY)
+        """Schedule a check, because there may be a new undo copy.
+
+        Each file of a save asks for one, and a check visits all copies. So thousands get a rest in between.
+        """
+        self._due = min(self._due, now + _DELAY + rest_after(self._checked))
 
     def on_disk_measured(self, now: float) -> None:
         """Handle a new reading of the disk: check at once if the undo copies are now in the way."""
@@ -178,6 +183,7 @@ class UndoCopies:
         if now < self._due:
             return []
         copies = self.copies()
+        self._checked = len(copies)
         self._due = now + _INTERVAL if copies else NEVER
         displaced = self._displaced_copies()
         findings = _Findings(
@@ -185,7 +191,7 @@ class UndoCopies:
             too_old=self._removable_by_age(copies, now),
             kinds_beyond_keep=self._kinds_beyond_keep(copies, displaced),
             largest_failed_download=self._largest_failed_download(),
-            undo_bytes=self._total_bytes() + self._freed_since_reading,
+            undo_bytes=sum(record.size for record in copies) + self._freed_since_reading,
         )
         return self._propose_removals(copies, findings, now)
 

@@ -1,14 +1,17 @@
 """Holders keep one step of a shared model's past, for a week and while they have room."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
+from ringgossip._base import passes
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, Quota, RetentionRule
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import VersionAttributes
-from ringgossip.protocol.replicas.history.undo_copies import WEEK
+from ringgossip.protocol.replicas.history.trash import Trash
+from ringgossip.protocol.replicas.history.undo_copies import WEEK, UndoCopies
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
@@ -99,6 +102,24 @@ def test_end_of_a_run_goes_after_a_week_although_saves_go_on():
 def test_end_of_a_run_does_not_take_the_room_of_the_previous_version():
     world = restart_job(cluster(keep=(Keep(kind="models", bytes=250 * KB),)))
     assert held(world) == ["best@3", "best@4"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("machine", "step"), [(UndoCopies, "_displaced_copies"), (Trash, "_gather_files")])
+def test_large_history_is_not_checked_after_each_file_of_a_save(monkeypatch, machine, step):
+    monkeypatch.setattr(passes, "MAX_PER_PASS", 0)
+    monkeypatch.setattr(passes, "_REST", 10.0)
+    world, names = cluster(), "abcdef"
+    for name in 3 * names:
+        save(world, name, history_from=1)
+    with patch.object(machine, step, autospec=True, side_effect=getattr(machine, step)) as check:
+        checked_after = []
+        for name in names:
+            check.reset_mock()
+            save(world, name, history_from=1)
+            if core(world, PLAYER).me in {call.args[0]._context.rules.me for call in check.call_args_list}:
+                checked_after.append(name)
+    assert len(checked_after) <= 2
 
 
 def test_amendment_is_no_step():
