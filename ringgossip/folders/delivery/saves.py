@@ -240,7 +240,7 @@ class SaveDeliveries:
         # No other file waits for this one, as when its name has expired. Only its step can delay it.
         if not versions.is_needed(newest.name):
             return Decision(None if self._steps.obstacle(newest) else newest)
-        if self._is_first_and_arriving(newest, versions):
+        if self._is_next_and_arriving(slot, newest, versions):
             return Decision(record=None, note=_note_if_late(now - since))
 
         # This file's version in the last save that is whole on this node.
@@ -285,12 +285,16 @@ class SaveDeliveries:
         swap = self._swap(slot, record, versions) if record.key == newest.key else Swap()
         return Decision(record, swap, note, is_torn)
 
-    def _is_first_and_arriving(self, record: Record, versions: FolderVersions) -> bool:
-        """Return whether a new name waits for a file of a large save that is being downloaded.
+    def _is_next_and_arriving(self, slot: Slot, record: Record, versions: FolderVersions) -> bool:
+        """Return whether a slot's next version waits for a file of a large save that is being downloaded.
 
-        This answer needs no walk through the save, which would take quadratic time over all arrivals.
+        This answer needs no walk through the save, which would take quadratic time over all arrivals. A slot
+        that has missed a version needs the walk, because that version's save may be whole.
         """
-        if record.sequence > _first_sequence(record) or self._query.steps.of(record) is not None:
+        entry = self._folder.entry(slot)
+        follows_entry = entry is not None and (entry.key, entry.sequence + 1) == (record.key, record.sequence)
+        is_next = follows_entry or record.sequence <= _first_sequence(record)
+        if not is_next or self._query.steps.of(record) is not None:
             return False
         pulled = (pull.record for pull in self._query.pulls() if not pull.stall_reported)
         awaited = (file for file in pulled if is_same_save(file, record) and versions.slot(file.name))

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from ringgossip.folders.delivery.saves import SaveDeliveries
+from ringgossip.folders.delivery.versions import FolderVersions
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from tests.helpers.mirrors.companion_files import SLOW, read, write
 from tests.helpers.mirrors.mirror_run import REST, Run, files, on_peers
@@ -157,6 +158,17 @@ async def test_save_of_many_files_appears_only_when_all_are_there(run: Run) -> N
     assert sum(bool(artifact.path) for artifact in run.b.peer.artifacts()) == len(names)
     await until_quiet(REST)
     assert files(run) == {*names}
+
+
+@on_peers(bandwidth={"send_bytes_per_second": 20_000})
+async def test_overwritten_save_is_not_walked_through_at_each_arrival(run: Run) -> None:
+    names = [f"part-{number}" for number in range(40)]
+    await run.save(*names)
+    look_up = FolderVersions._versions_on_this_node
+    with patch.object(FolderVersions, "_versions_on_this_node", autospec=True, side_effect=look_up) as spy:
+        await run.save(*names, size=20_000, rest=90)
+    assert {(run.b.inbox / "models" / name).stat().st_size for name in names} == {20_007}
+    assert spy.call_count < 6 * len(names)
 
 
 @on_peers()
