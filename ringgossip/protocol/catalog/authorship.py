@@ -380,7 +380,7 @@ class Authorship:
         out = self._note_dropped(record, draft.attrs)
         if not is_version and known is not None and known.store != self._store:
             # It gets our store id, but its file was never here.
-            return [*out, *self._flags.mark_detached(key, record.sequence), Persist(record)]
+            return [*out, *self._flags.mark_lost(key, record.sequence), Persist(record)]
         if known is not None and replaces_model(known, draft):
             return [*out, *self._persisting(record), *self._flags.note_replaced(known)]
         return out + self._persisting(record)
@@ -450,8 +450,8 @@ class Authorship:
             )
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
-        is_offloaded = known is not None and known.store == self._store and known.attrs.has_offloaded_games
-        draft = with_beginning(known, draft, is_lost=is_source_gone and not is_offloaded)
+        is_lost = known is not None and (known.store != self._store or self._flags.is_lost(key))
+        draft = with_beginning(known, draft, is_lost=is_lost)
         if known is not None:
             by_mirror = self._catalog.has_ended_with_history(known)
             draft = following(known, draft, self._catalog.unlisted(known), is_ended_by_mirror=by_mirror)

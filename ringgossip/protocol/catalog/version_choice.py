@@ -265,8 +265,8 @@ class Choice:
         if record.origin != self._name:
             return False
         # Signing new terms for such a version, as for a pin, gives it our store id.
-        is_amended = self._flags.is_detached(record.key) and self._catalog.get(record.key) == record
-        return (is_amended and not record.attrs.has_offloaded_games) or not self._versions.is_ours(record)
+        is_amended = self._flags.is_lost(record.key) and self._catalog.get(record.key) == record
+        return is_amended or not self._versions.is_ours(record)
 
     def is_current_name(self, key: ArtifactKey) -> bool:
         """Return whether a name has neither ended nor lost its file to a rename."""

@@ -137,7 +137,7 @@ def on_records_verified(m: Machines, batch: int, reasons: tuple[str | None, ...]
             out += m.flags.mark_overtaken(before.key, before.root)
         if m.versions.is_ours(record):
             # We know all that this index wrote, so this record is from a lost disk, or from after a backup.
-            out += m.flags.mark_detached(record.key, record.sequence)
+            out += m.flags.mark_lost(record.key, record.sequence)
         out.append(Persist(record, is_received=True))
         out += on_record_admitted(m, record, before, sender, now)
     for record in result.older:

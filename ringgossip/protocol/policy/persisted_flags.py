@@ -20,6 +20,7 @@ EXPECTED = "expected"  # requested before it was published; an empty origin matc
 PRIORITY = "priority"  # of a request; stored as `_priority_as_number`
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node
 DETACHED = "offloaded"  # a version of ours whose file is not here: offloaded, or lost with a disk
+LOST = "lost"  # one of those that was not offloaded
 OVERTAKEN = "overtaken"  # what this disk published before it was restored; stored as a prefix of the root
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
@@ -53,7 +54,7 @@ class PersistedFlags:
 
     def __init__(self, restored: FlagRows = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, PRIORITY, PINNED, DETACHED, OVERTAKEN)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, PRIORITY, PINNED, DETACHED, LOST, OVERTAKEN)
         }
         rows = list(restored)
         self._replaced = replaced_models(rows)  # `_content_digest` -> serial number, oldest first
@@ -89,7 +90,15 @@ class PersistedFlags:
 
     def forget_detached(self, key: ArtifactKey) -> list[Effect | Notice]:
         """Record that another file has taken the name of the one that was not here."""
-        return self._forget(DETACHED, key)
+        return self._forget(DETACHED, key) + self._forget(LOST, key)
+
+    def is_lost(self, key: ArtifactKey) -> bool:
+        """Return whether our newest version is of a file that this data folder never had."""
+        return key in self._tables[LOST]
+
+    def mark_lost(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
+        """Record that a version with our store id is from a lost disk, or from after a backup."""
+        return self.mark_detached(key, sequence) + self._put(LOST, key, sequence)
 
     def mark_overtaken(self, key: ArtifactKey, root: bytes) -> list[Effect | Notice]:
         """Record that this node has published a later version than the file with `root` on this disk."""
