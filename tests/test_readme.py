@@ -37,7 +37,6 @@ from tests.helpers.waiting import until
 from tests.manual_machines import DATA, PAGES, Machines, make_games
 from tests.walk_guides import unprinted
 
-SIMULATING = ("simulate-faults.md", "run-experiments.md", "stories.md", "simulator.md")  # They run stories.
 MARKS = {"on", "file", "needs", "output", "checked by", "walk", "first", "sample"}
 
 
@@ -220,7 +219,7 @@ def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_pa
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(name, marks=[pytest.mark.slow] if name in SIMULATING else [])
+        pytest.param(name, marks=[pytest.mark.release] if name == "simulate-faults.md" else [])
         for name in PAGES
         if name not in ("README.md", "add-and-remove-machines.md")
     ],

@@ -20,6 +20,7 @@ from ringgossip.identity.tokens import join, make_token
 from tests.helpers.cluster import Cluster, Node, each, everywhere
 from tests.helpers.deliveries import reload, save
 from tests.helpers.games import large_games
+from tests.helpers.release_cases import at_release
 from tests.helpers.releases import NEWEST, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
@@ -163,7 +164,7 @@ class Bucket:
 
 @pytest.mark.parametrize(
     "order",
-    [("player", "store", "trainer", "rented"), ("trainer", "rented", "store", "player")],
+    [("player", "store", "trainer", "rented"), *at_release((("trainer", "rented", "store", "player"),))],
     ids="-".join,
 )
 def test_upgrade_node_by_node_loses_nothing(cluster: Cluster, tmp_path: Path, order: tuple[str, ...]) -> None:

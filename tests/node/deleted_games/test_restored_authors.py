@@ -16,7 +16,7 @@ from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MODELS, Start, everything, on, save
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 KINDS = ["files", "games"]
 PATHS = ("files/train.log", "games/games.jsonl", "games/games.db")

@@ -25,7 +25,7 @@ from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.scenarios import MODELS, on, problems
 from tests.helpers.waiting import until_async
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.release]
 NAME = "model.pth"
 SIZE = 200_000
 READER = {"deliver": [MODELS], "copies": 1}

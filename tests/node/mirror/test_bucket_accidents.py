@@ -22,7 +22,7 @@ from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MIRROR, Start, everything, on, problems, save
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.release]
 
 
 @on(a=MIRROR)

@@ -61,7 +61,13 @@ def whole_steps(machine, layout: list[str]) -> list[int]:
 @pytest.mark.parametrize(
     "rotates", [pytest.param(False, marks=pytest.mark.release), True], ids=["all kept", "two kept"]
 )
-@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+@pytest.mark.parametrize(
+    "layout",
+    [
+        pytest.param(layout, id=name, marks=pytest.mark.release if len(layout) > 2 else ())
+        for name, layout in LAYOUTS.items()
+    ],
+)
 def test_slow_worker_is_at_most_seven_saves_behind(tmp_path, layout, rotates, others):
     @on(trainer=MIRROR, worker=SLOW, **others)
     async def story(start, trainer, worker, *_):

@@ -16,7 +16,7 @@ from tests.helpers.release_cases import at_release
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, problems
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.release]
 COMMITTER = MIRROR | {"share": [MODELS | {"mirror": True, "commits": True}]}
 
 

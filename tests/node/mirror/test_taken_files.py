@@ -12,7 +12,7 @@ from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, on, problems, tree
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 MIB = 1 << 20
 SIZES = {

@@ -34,7 +34,7 @@ from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MODELS, on, problems
 from tests.helpers.waiting import until_async
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.release]
 DAY = 86400
 
 

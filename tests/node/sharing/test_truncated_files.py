@@ -12,7 +12,7 @@ from tests.helpers.formats import written
 from tests.helpers.mirrors.mirror_run import REST, Run, on_peers, restart, write
 from tests.helpers.virtual.quiet import until_quiet
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 SHARED = [{"kind": "dataset"}]
 
