@@ -69,6 +69,8 @@ def may_continue(earlier: Record, heir: Record) -> bool:
 
 def may_be_renamed(query: Queries, earlier: Record, heir: Record) -> bool:
     """Like `may_continue`, for another name. A trainer's merged database is no heir of its sources."""
+    if heir.store == earlier.store and decision_in(earlier) is None:
+        return False  # One data folder has published both, so no file was lost.
     are_workers = query.is_by_worker(earlier) and query.is_by_worker(heir)
     return (are_workers or heir.origin == author_of(earlier)) and may_continue(earlier, heir)
 

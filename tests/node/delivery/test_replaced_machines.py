@@ -578,3 +578,14 @@ async def test_status_names_the_growing_files_that_exceed_keep_until_they_go(sta
     assert "games/b/first.jsonl" in problems(a)["growing_files_kept"]
     await trio.sleep(800)
     assert files(a) == ["b/second.jsonl"] and "growing_files_kept" not in problems(a)
+
+
+@on(player=PLAIN_PLAYER, trainer=READER)
+async def test_file_keeps_its_path_beside_an_equal_one_of_the_same_data_folder(start, player, trainer):
+    await trio.sleep(15)
+    for name in ("first.jsonl", "again.jsonl"):
+        (player.work / "games" / name).write_text('{"game_id": "a"}\n{"game_id": "b"}\n')
+        await trio.sleep(30)
+    await player.stop()
+    await trio.sleep(120)
+    assert files(trainer) == ["player/again.jsonl", "player/first.jsonl"]
