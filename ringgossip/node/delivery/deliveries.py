@@ -65,7 +65,7 @@ _CHANGES = (
     VersionLost,
 )
 _BATCH = 1000
-_HANDOVER_SECONDS: Final = 60.0  # A delivery folder that hangs must not stop a download for good.
+_HANDOVER_SECONDS: Final = 60.0  # A delivery folder that hangs must not block a download for ever.
 
 
 class Deliveries:
