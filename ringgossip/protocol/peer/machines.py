@@ -553,8 +553,8 @@ class Machines:
 
     def _build_history(self, context: Context, restored: Restored) -> None:
         """Construct the machines for expired, overwritten and deleted files."""
-        self.undo = UndoCopies(context, guard=self.guard, keep=self.keep)
         self.trash = Trash(context, restored.disk, restored.packed)
+        self.undo = UndoCopies(context, guard=self.guard, trash=self.trash)
         self.stored_form = StoredForm(context, guard=self.guard, trash=self.trash)
         self.trash_queries = TrashQueries(context, self.trash)
         self.expiry = Expiry(

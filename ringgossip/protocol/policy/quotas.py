@@ -165,10 +165,13 @@ class Quotas:
         return None
 
     def room_by_account(self, record: Record) -> list[tuple[Account, int]]:
-        """Return the accounts that limit a version, each with the bytes that it has left."""
-        return [
-            (account, max(0, limit - self._used.get(account, 0))) for account, limit in self._limits(record)
-        ]
+        """Return the accounts that limit a version, each with the bytes left; negative if it is over."""
+        return [(account, limit - self._used.get(account, 0)) for account, limit in self._limits(record)]
+
+    def largest_waiting(self, account: Account) -> int:
+        """Return the charge of the largest version that waits for room in an account."""
+        waiting = self._waiting.get(account)
+        return 0 if waiting is None else max(map(charge_of, waiting.records.values()), default=0)
 
     def lacks_room(self, record: Record) -> bool:
         """Return whether an account of this held version is over its limit, or has no room for another."""

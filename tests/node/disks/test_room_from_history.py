@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from ringgossip._base import disks
-from ringgossip.protocol.replicas.history import trash_limits
+from ringgossip.protocol.replicas.history import limits
 from ringgossip.storage.layout import Space, allocated
 from tests.helpers.mirrors.committing import TRAINER, commit, shown, write
 from tests.helpers.virtual.disks import SmallDisks
@@ -44,7 +44,7 @@ def beside_history(free, **keys):
 
         def test(tmp_path):
             nonlocal small
-            with disks.use(small := WithStaging(tmp_path)), patch.object(trash_limits, "_FREE_SHARE", 0):
+            with disks.use(small := WithStaging(tmp_path)), patch.object(limits, "_FREE_SHARE", 0):
                 on(a=TRAINER | {"disk": DISK}, b={"disk": DISK} | keys)(play)(tmp_path)
 
         small = None

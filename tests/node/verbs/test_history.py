@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from ringgossip.protocol.replicas.history import trash, trash_limits
+from ringgossip.protocol.replicas.history import limits, trash
 from tests.helpers.mirrors.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.helpers.virtual.quiet import until_quiet
 
@@ -159,7 +159,7 @@ async def test_only_gc_with_force_frees_it(run):
 async def test_history_ends_with_its_time_and_its_number_of_files(run):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(trash, "MAX_FILES", 2)
-        patch.setattr(trash_limits, "WEEK", 200)
+        patch.setattr(limits, "WEEK", 200)
         await rotate(run, range(1, 6))
         assert len(in_trash(run)) == 2
         await trio.sleep(240)

@@ -12,11 +12,11 @@ the trash and in the inventory.
 | state of an overwritten or deleted version | in the inventory | in the trash | next |
 |---|---|---|---|
 | still claimed | yes | no | trashed by `put`; barred if its save exceeds the budget |
-| trashed | no | yes | recalled, or deleted at a limit (`trash_limits.py`) |
+| trashed | no | yes | recalled, or deleted at a limit (`limits.py`) |
 | recalled | yes | yes | trashed when its lease ends; barred if `delete` comes first |
 | barred | yes | no, and may not enter | deleted when its last claim ends |
 
-The author decides which versions may be kept (`VersionAttributes.history_from`), and `trash_order.py` which
+The author decides which versions may be kept (`VersionAttributes.history_from`), and `order.py` which
 go first. A save is deleted whole.
 """
 
@@ -37,12 +37,14 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Emit, Evict, Out, Restored
-from ringgossip.protocol.replicas.history.trash_limits import TrashLimits
-from ringgossip.protocol.replicas.history.trash_order import (
+from ringgossip.protocol.replicas.history.limits import room_for_trash, shared_limits
+from ringgossip.protocol.replicas.history.order import (
+    ENDED_TOGETHER,
     EndedSave,
+    Limit,
+    SizeLimit,
     saves_to_delete,
 )
-from ringgossip.protocol.replicas.history.undo_copies import ENDED_TOGETHER
 
 MAX_FILES: Final = 10_000
 _MAX_BYTES: Final = 20 * 10**9  # the cap on the default budget
@@ -333,7 +335,7 @@ class Trash:
         """Handle a new reading of the disk."""
         self._disk = disk
         self._size_at_reading = self.size
-        if self._saves and self.size > self._limits().room_on_disk():
+        if self._saves and self.size > self._room_on_disk():
             self._due = now
 
     def on_packed(self, packed: Mapping[Record, int], now: float) -> None:
@@ -385,9 +387,7 @@ class Trash:
                 self._await_packing(record, now)
             elif now >= until or record in self._packed or record not in self._save_of:
                 del self._packing_until[record]
-        limits = self._limits().in_order(
-            now, budget=self.budget(), in_budget=self._bytes_in_budget, max_files=MAX_FILES
-        )
+        limits = self._limits(now)
         to_delete = saves_to_delete(limits, self._saves, wall, goes_first=self._is_by_restricted_author)
         will_be_empty = len(to_delete) == len(self._saves)
         self._due = NEVER if will_be_empty else now + _INTERVAL
@@ -400,8 +400,17 @@ class Trash:
             out += self.delete(list(save.files), reason)
         return out
 
-    def _limits(self) -> TrashLimits:
-        return TrashLimits(self._context, self._saves, self._save_of, self._disk, self._size_at_reading)
+    def _limits(self, now: float) -> Iterator[Limit]:
+        yield from shared_limits(self._context, self._saves, self._other_replicas, now, is_charged=False)
+        yield SizeLimit("the history's budget is used up", self.budget(), self._bytes_in_budget)
+        yield SizeLimit("the history has too many files", MAX_FILES, lambda save: len(save.files))
+        yield SizeLimit("the disk is short of space", self._room_on_disk(), lambda save: save.on_disk)
+
+    def _other_replicas(self) -> Iterator[Record]:
+        return (record for record in self._context.inventory.versions() if record not in self)
+
+    def _room_on_disk(self) -> float:
+        return room_for_trash(self._context, self._disk, self._size_at_reading)
 
     def _is_by_restricted_author(self, save: EndedSave) -> bool:
         """Return whether a save's author may not publish models, and so must not displace them."""

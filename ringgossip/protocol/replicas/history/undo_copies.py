@@ -11,18 +11,19 @@ undo copy is one of two things:
 - A deleted file. When its tombstone arrives, we set our copy aside. When the trainer later deletes
   `step-200.pth`, that file displaces `step-100.pth` as the undo copy of their series.
 
-An undo copy is also removed a week after the change, when its author is outranked, or when the disk, a quota
-or `keep:` needs its room. It may then go into the trash (`trash.py`).
+Undo copies also go when their author is outranked, and by whole saves at a limit of the history
+(`limits.py`). They may then go into the trash (`trash.py`).
 
 Undo copies stay in the inventory, are announced to peers, and need no budget. The trash goes further back,
 but is unannounced and has a budget. The manual calls both "history".
 """
 
+from collections import Counter
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
-from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.passes import rest_after
+from ringgossip.content.counted import checkpoint_of
 from ringgossip.content.markers import is_marker
 from ringgossip.content.order import is_older, position
 from ringgossip.content.record import ArtifactKey, Record
@@ -31,54 +32,34 @@ from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.steps import SAME_STEP
 from ringgossip.events import ArtifactSetAside
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Emit, Out, RemoveCopy
-from ringgossip.protocol.policy.eligibility import disk_stops
+from ringgossip.protocol.replicas.history import limits
+from ringgossip.protocol.replicas.history.order import (
+    ENDED_TOGETHER,
+    EndedSave,
+    in_order_of_deletion,
+    saves_to_delete,
+)
+from ringgossip.protocol.replicas.history.trash import Trash
 from ringgossip.protocol.replicas.removal.guard import Guard
-from ringgossip.protocol.replicas.removal.keep_limits import KeepRules
 
-WEEK: Final = 7 * 86400.0
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
 _INTERVAL: Final = 30.0  # seconds between routine checks
-_COPIES_OF_NEXT_SAVE: Final = 2  # The next save needs room for a replica and for a delivered copy.
 _DELETE_ROW: Final = 0  # stored in place of a sequence, it deletes the artifact's row of flags
-ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the tombstones of one deletion
 _SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for one save, if no record says so
-
-
-def time_for_ageing(clock: ClusterClock, now: float) -> float:
-    """Return the Unix seconds against which the age of a copy is measured.
-
-    That is our clock's time if the members confirm it, or if none has sent a clock to compare it with.
-    Otherwise it is 0, at which nothing is too old: a wrong clock must not delete copies.
-    """
-    confirmed_time = clock.confirmed(now)
-    if confirmed_time:
-        return confirmed_time
-    return clock.uncontested(now)  # our time if no member has sent its clock; otherwise 0
-
-
-class _Findings(NamedTuple):
-    """What a check computes once, before it decides about each undo copy."""
-
-    displaced: set[Record]
-    too_old: set[Record]
-    kinds_beyond_keep: set[str]
-    largest_failed_download: int  # bytes
-    undo_bytes: int  # of all undo copies, with those removed since the last reading of the disk
 
 
 class UndoCopies:
     """The state machine that sets deleted checkpoints aside, and proposes the removal of any undo copy."""
 
-    def __init__(self, context: Context, *, guard: Guard, keep: KeepRules) -> None:
+    def __init__(self, context: Context, *, guard: Guard, trash: Trash) -> None:
         self._context = context
         self._catalog = context.catalog
         self._rules = context.rules
         self._versions = context.versions
         self._guard = guard
-        self._keep = keep
+        self._trash = trash
         self._ended_versions = context.ended_versions
         self._freed_since_reading = 0  # bytes removed since the last reading of the disk
         self._checked = 0  # copies in the last check
@@ -173,7 +154,9 @@ class UndoCopies:
         self._freed_since_reading = 0
         if self._due == NEVER:
             return  # There are no undo copies.
-        if self._is_disk_short(growth=self._largest_failed_download(), undo_bytes=self._total_bytes()):
+        undo_bytes = sum(map(self._trash.bytes_on_disk, self.copies()))
+        growth = limits.largest_refused(self._context)
+        if limits.are_undo_copies_in_the_way(self._context, growth, undo_bytes):
             self._due = now
 
     # --- what goes --------------------------------------------------------------------------------
@@ -185,78 +168,88 @@ class UndoCopies:
         copies = self.copies()
         self._checked = len(copies)
         self._due = now + _INTERVAL if copies else NEVER
-        displaced = self._displaced_copies()
-        findings = _Findings(
-            displaced=displaced,
-            too_old=self._removable_by_age(copies, now),
-            kinds_beyond_keep=self._kinds_beyond_keep(copies, displaced),
-            largest_failed_download=self._largest_failed_download(),
-            undo_bytes=sum(record.size for record in copies) + self._freed_since_reading,
-        )
-        return self._propose_removals(copies, findings, now)
-
-    def _propose_removals(self, copies: list[Record], findings: _Findings, now: float) -> Out:
-        """Return the removals of one check, those of the least valuable copies first."""
-        from_earlier_runs = set(self._versions.from_earlier_runs())
-        displaced = []  # They go anyway, and may make enough room.
-        precautions = []  # the versions from before an author's restarts
-        valuable = []
-        for record in copies:
-            if record in findings.displaced:
-                displaced.append(record)
-            elif record in from_earlier_runs:
-                precautions.append(record)
-            else:
-                valuable.append(record)
-
-        out = self._remove_largest_first(displaced, findings, now)
-        removed_precautions = self._remove_largest_first(precautions, findings, now)
-        out += removed_precautions
-        if removed_precautions and valuable:
-            # That may be enough, but `keep:` and `quota:` show it only at the next check. Spare the valuable
-            # copies until then.
-            self.schedule_check(now)
-        else:
-            out += self._remove_largest_first(valuable, findings, now)
-        return out
-
-    def _remove_largest_first(self, copies: list[Record], findings: _Findings, now: float) -> Out:
-        """Return a removal for each of these copies that has a reason to go, if the guard allows it."""
+        undo_bytes = sum(map(self._trash.bytes_on_disk, copies)) + self._freed_since_reading
+        needless = self._needless(copies)
         out: Out = []
-        for record in sorted(copies, key=lambda record: record.size, reverse=True):
-            reason = self._reason_to_remove(record, findings, self._freed_since_reading)
-            if reason is None:
-                continue
-            removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
-            if not self._guard.obstacle(removal, now):
-                out.append(removal)
-                self._freed_since_reading += record.size
+        for record, reason in needless.items():
+            out += self._remove(record, reason, now)
+        saves = self._saves_of([record for record in copies if record not in needless])
+        for save, reason in self._beyond_limits(saves, undo_bytes, now):
+            for record in save.files:
+                out += self._remove(record, reason, now)
         return out
 
-    def _reason_to_remove(self, record: Record, findings: _Findings, freed: int) -> str | None:
-        """Return why an undo copy should go, or None. `freed` bytes went since the disk was measured."""
-        if record in findings.displaced:
-            return "it has expired"
-        if record in findings.too_old:
-            return "the time to undo its replacement has passed"
-        if self._has_newer_rollback_target(record):
-            return "other nodes have saved this name since"
-        if record.kind in findings.kinds_beyond_keep or self._context.transfer.quotas.lacks_room(record):
-            return "`keep:` or `quota:` leaves no room for it"
-        needed = max(_COPIES_OF_NEXT_SAVE * record.size, findings.largest_failed_download)
-        if self._is_disk_short(growth=needed - freed, undo_bytes=findings.undo_bytes):
-            return "the disk is short of space"
-        return None
+    def _remove(self, record: Record, reason: str, now: float) -> Out:
+        removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
+        if self._guard.obstacle(removal, now):
+            return []
+        self._freed_since_reading += self._trash.bytes_on_disk(record)
+        return [removal]
 
-    def _removable_by_age(self, copies: list[Record], now: float) -> set[Record]:
-        """Return the copies that are too old, except those that may be part of the last whole save.
+    def _needless(self, copies: list[Record]) -> dict[Record, str]:
+        """Return the copies that are no longer one step back, each with the reason."""
+        displaced = self._displaced_copies()
+        reasons = {}
+        for record in copies:
+            if record in displaced:
+                reasons[record] = "it has expired"
+            elif self._has_newer_rollback_target(record):
+                reasons[record] = "other nodes have saved this name since"
+        return reasons
 
-        If a new model has arrived but its optimizer was lost, readers fall back to the previous pair. Only
-        such undo copies are still delivered, repaired and handed over.
+    def _saves_of(self, copies: list[Record]) -> list[EndedSave]:
+        """Group the files of each checkpoint that were overwritten or deleted at once."""
+        ended_at = {record: self._ended_at(record) for record in copies}
+        # If a new model has arrived but its optimizer was lost, readers fall back to the previous pair.
+        needed = set(self._context.placement.maybe_of_last_whole_save(copies))
+        saves: list[EndedSave] = []
+        latest: dict[object, EndedSave] = {}
+        steps_back: Counter[ArtifactKey] = Counter()  # A name may also have copies from earlier runs.
+        for record in sorted(copies, key=lambda record: (ended_at[record], -record.sequence)):
+            steps_back[record.key] += 1
+            identity = record.origin, record.kind, checkpoint_of(record), steps_back[record.key]
+            save = latest.get(identity)
+            if save is None or ended_at[record] > save.ended_at + ENDED_TOGETHER:
+                save = latest[identity] = EndedSave(ended_at[record])
+                saves.append(save)
+            save.add(record, self._trash.bytes_on_disk(record))
+            save.is_needed |= record in needed
+        return saves
+
+    def _ended_at(self, record: Record) -> int:
+        """Return when a copy's name was last overwritten or deleted, in its author's Unix milliseconds.
+
+        An earlier successor may have been lost, so that readers have used this copy until now.
         """
-        too_old = [record for record in copies if self._is_too_old(record, now)]
-        still_needed = self._context.placement.maybe_of_last_whole_save(too_old)
-        return set(too_old).difference(still_needed)
+        successor = self._ended_versions.set_aside.get(record.key) or self._versions.visible(record.key)
+        # If another trainer has expired the name, its record has the time of the change.
+        return self._catalog.record_governing_history(successor or record).attrs.published_at
+
+    def _beyond_limits(
+        self, saves: list[EndedSave], undo_bytes: int, now: float
+    ) -> Iterator[tuple[EndedSave, str]]:
+        """Yield the saves that must go, each with the reason. Remove each before asking for the next."""
+        context = self._context
+        wall = context.clock.wall(now)
+        from_earlier_runs = set(self._versions.from_earlier_runs())
+
+        def goes_first(save: EndedSave) -> bool:
+            return from_earlier_runs.issuperset(save.files)
+
+        shared = limits.shared_limits(context, saves, self._current_replicas, now, is_charged=True)
+        reasons = saves_to_delete(shared, saves, wall, goes_first)
+        yield from reasons.items()
+        refused = limits.largest_refused(context)
+        for save in in_order_of_deletion((save for save in saves if save not in reasons), wall, goes_first):
+            growth = max(limits.room_for_next(save), refused) - self._freed_since_reading
+            if limits.are_undo_copies_in_the_way(context, growth, undo_bytes):
+                yield save, "the disk is short of space"
+
+    def _current_replicas(self) -> set[Record]:
+        """Return what counts against `keep:` before undo copies. An old one that a peer reads does not."""
+        return {*self._versions.all_visible(), *self._versions.kept_older_versions()}.difference(
+            self.copies()
+        )
 
     def _displaced_copies(self) -> set[Record]:
         """Return the copies that are set aside, except the last deleted checkpoint of each author's series.
@@ -299,41 +292,6 @@ class UndoCopies:
             if record.name in names_in_save or any(name in names_in_save for name in partners_of(record))
         ]
 
-    def _is_too_old(self, record: Record, now: float) -> bool:
-        """Return whether this copy was overwritten or deleted at least a week ago.
-
-        A deleted file is also too old once its own lifetime has passed. While the members disagree with our
-        clock, no copy is too old.
-        """
-        wall = time_for_ageing(self._context.clock, now)
-        if record.key in self._ended_versions.set_aside:
-            successor = self._ended_versions.set_aside[record.key]
-        else:
-            successor = self._versions.visible(record.key) or record
-        # If another trainer has expired the name, its record has the time of the change.
-        overwrite_or_deletion = self._catalog.record_governing_history(successor)
-        is_deleted = overwrite_or_deletion.withdrawn
-        if is_deleted and 0 < record.expires_at <= wall:
-            return True  # Its lifetime (`seconds`) would have ended it by now.
-        return wall >= overwrite_or_deletion.attrs.published_at / 1000 + WEEK
-
-    def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
-        """Return the kinds whose `keep:` is exceeded if undo copies count too."""
-        limited_kinds = {rule.kind for rule in self._rules.settings.keep}
-        kinds = limited_kinds & {record.kind for record in copies}
-        if not kinds:
-            return set()
-        held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept_older_versions(), *copies))
-        staying = [record for record in held if record not in displaced]
-        return {kind for kind in kinds if self._keep.is_exceeded_by(kind, staying)}
-
-    def _largest_failed_download(self) -> int:
-        failed = self._context.transfer.progress.refused()
-        return max((record.size for _, record, _ in failed), default=0)
-
-    def _total_bytes(self) -> int:
-        return sum(record.size for record in self.copies())
-
     def _has_newer_rollback_target(self, record: Record) -> bool:
         """Return whether an outranked version is needless for `rollback`: the runner-up is newer.
 
@@ -349,27 +307,6 @@ class UndoCopies:
             return False
         return is_older(record, runners_up[0]) and self._guard.causes.is_any_readable([winner])
 
-    def _is_disk_short(self, growth: int, undo_bytes: int) -> bool:
-        """Return whether undo copies must go so that the disk can take `growth` more bytes than measured.
-
-        `undo_bytes` of the measured use are undo copies. A filling disk reaches two limits:
-
-        - At the first (`disk_stops`), the node accepts only models. Undo copies are removed to avoid that,
-          unless the disk would be at this limit even without them.
-        - Below `floor_bytes` of free space, it accepts nothing. They are always removed to avoid that.
-        """
-        me = self._rules.myself()
-        limits = self._rules.settings.disk
-        if me.disk is None:
-            return False
-        after_growth = _grown(me.disk, growth)
-        if after_growth.free < limits.floor_bytes:
-            return True  # Not even a model would arrive.
-        without_undo_copies = _grown(me.disk, -undo_bytes)
-        if disk_stops(me.disk_stopped, without_undo_copies, limits):
-            return False  # Other kinds are refused anyway.
-        return disk_stops(me.disk_stopped, after_growth, limits)
-
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
@@ -384,8 +321,3 @@ def _prefer_non_markers(files: list[Record]) -> list[Record]:
 def _series_time(record: Record) -> int:
     """Return the Unix milliseconds by which a file is ordered in its series: normally when it was saved."""
     return position(record)[0]
-
-
-def _grown(disk: DiskUse, growth: int) -> DiskUse:
-    """Return a reading with `growth` more bytes in use. Unlike `DiskUse.grown`, it leaves out the inodes."""
-    return DiskUse(disk.used + growth, disk.free - growth)

@@ -298,19 +298,6 @@ class KeepRules:
         """Return how many copies here exceed the rules."""
         return sum(len(windows.held.beyond) for windows in self._windows.values())
 
-    def is_exceeded_by(self, kind: str, records: Iterable[Record]) -> bool:
-        """Return whether the rules of a kind would not keep all of `records`."""
-        if not self._keep_rules_of(kind):
-            return False
-        window = self._new_window(kind)
-        by_key: dict[ArtifactKey, list[Dated]] = {}
-        for record in records:
-            if record.kind == kind and not self._is_exempt(record.key):
-                by_key.setdefault(record.key, []).append(self._dated(record))
-        for key, versions in by_key.items():
-            window.put(key, versions)
-        return bool(window.beyond)
-
     def skip_or_postpone(self, record: Record) -> bool:
         """Return whether to leave out the download of a version, for good or for now. There are three cases:
 

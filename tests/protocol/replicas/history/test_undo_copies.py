@@ -10,8 +10,9 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import Keep, Quota, RetentionRule
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import VersionAttributes
+from ringgossip.protocol.replicas.history.limits import WEEK
 from ringgossip.protocol.replicas.history.trash import Trash
-from ringgossip.protocol.replicas.history.undo_copies import WEEK, UndoCopies
+from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
@@ -210,6 +211,35 @@ def test_copies_go_when_the_disk_is_short(free, expected):
 )
 def test_copies_give_way_to_a_limit_of_the_holder(limit):
     assert held(take_both_steps(cluster(**limit))) == WITHOUT_UNDO
+
+
+def rotate_pairs(world):
+    files = [save(world, f"step-{step}/{name}.pt") for step in (1, 2) for name in ("model", "optimizer")]
+    rotate(world, *files[:2])
+    return world
+
+
+@pytest.mark.parametrize(
+    "limit", [{"keep": (Keep(kind="models", bytes=350 * KB),)}, {"quota": Quota(bytes_per_origin=550 * KB)}]
+)
+def test_checkpoint_goes_whole_if_a_limit_has_room_for_a_part(limit):
+    assert held(rotate_pairs(cluster(**limit))) == ["step-2/model.pt@1", "step-2/optimizer.pt@1"]
+
+
+def test_checkpoint_goes_whole_if_the_disk_has_room_for_a_part():
+    world = rotate_pairs(cluster())
+    assert len(held(world)) == 4
+    floor = core(world, PLAYER).query.rule_settings().disk.floor_bytes
+    give_input(world.nodes[PLAYER], core(world, PLAYER).disk_changed, DiskUse(10**11, floor + 150 * KB))
+    world.run(31.0)
+    assert held(world) == ["step-2/model.pt@1", "step-2/optimizer.pt@1"]
+
+
+def test_config_takes_no_room_of_a_checkpoint():
+    world = cluster(keep=(Keep(kind="models", newest=2),))
+    _, first, _ = (save(world, name) for name in ("config.json", "step-1.pt", "step-2.pt"))
+    rotate(world, first)
+    assert held(world) == ["config.json@1", "step-1.pt@1", "step-2.pt@1"]
 
 
 def test_one_version_by_rule_keeps_nothing():

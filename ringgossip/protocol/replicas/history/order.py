@@ -1,10 +1,10 @@
-"""Decide which saves are deleted from the trash when a limit is reached. File names play no part.
+"""Decide which saves of the history go when a limit is reached. File names play no part.
 
 A save goes whole, the costliest first: bytes * time in the history / time for which it was current. So a
 model that stood for a month outlasts a thousand checkpoints that stood for minutes.
 
 An author signs those times itself. So the saves of an author that may not publish models, such as a rented
-player, go before all others, whatever they cost.
+player, go before all others, whatever they cost. So do the undo copies from before a trainer's restarts.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,6 +14,7 @@ from typing import Final
 
 from ringgossip.content.record import Record
 
+ENDED_TOGETHER: Final = 2000  # milliseconds within which an author signs the tombstones of one deletion
 _MIN_BYTES: Final = 4096  # Even an empty file takes room, and is one of the trash's 10,000 files at most.
 _MIN_CURRENT_MS: Final = 1000  # Signed times may be equal, or even out of order.
 
@@ -28,6 +29,7 @@ class EndedSave:
     on_disk: int = 0
     saved_at: int = 0  # Unix milliseconds at which the last of the files was published
     expires_at: float = inf  # Unix seconds at which the first of their lifetimes runs out; inf: none has one
+    is_needed: bool = False  # Readers may need it as the last whole save, so its week does not end.
 
     @property
     def sample(self) -> Record:
@@ -103,13 +105,19 @@ def saves_to_delete(
     return reasons
 
 
+def in_order_of_deletion(
+    saves: Iterable[EndedSave], wall: float, goes_first: Callable[[EndedSave], bool]
+) -> list[EndedSave]:
+    """Return the saves that `goes_first` selects, and then the others; of each, the costliest first."""
+    return sorted(saves, key=lambda save: (goes_first(save), save.cost(wall)), reverse=True)
+
+
 def _saves_beyond(
     limit: Limit, saves: list[EndedSave], wall: float, goes_first: Callable[[EndedSave], bool]
 ) -> list[EndedSave]:
     """Return the saves to delete so that one limit is met, in the order of deletion."""
     if isinstance(limit, AgeLimit):
-        too_old = [save for save in saves if limit.is_too_old(save)]
-        return sorted(too_old, key=lambda save: (goes_first(save), save.cost(wall)), reverse=True)
+        return in_order_of_deletion(filter(limit.is_too_old, saves), wall, goes_first)
 
     room = limit.room
     weights: dict[EndedSave, int] = {}
@@ -121,13 +129,11 @@ def _saves_beyond(
     if excess <= 0:
         return []
 
-    def deletion_priority(save: EndedSave) -> tuple[bool, bool, float]:
-        # A save that cannot fit even alone goes before all, so that it displaces no other.
-        can_never_fit = weights[save] > room
-        return can_never_fit, goes_first(save), save.cost(wall)
-
+    ordered = in_order_of_deletion(weights, wall, goes_first)
+    # A save that cannot fit even alone goes before all, so that it displaces no other.
+    ordered.sort(key=lambda save: weights[save] <= room)
     surplus = []
-    for save in sorted(weights, key=deletion_priority, reverse=True):
+    for save in ordered:
         surplus.append(save)
         excess -= weights[save]
         if excess <= 0:
