@@ -46,7 +46,7 @@ MACHINES = ("A", "B", "C", "gpu-1", "gpu-2", "spot", "trainer", "laptop")
 OWN_CLUSTER = (
     "README.md",
     "start-a-cluster.md",
-    "name-your-own-folders.md",
+    "run-reinforcement-learning.md",
     "replace-rsync.md",
     "train-on-several-machines.md",
 )

@@ -16,7 +16,7 @@ from tests.helpers.cluster import Cluster
 from tests.helpers.manual import TEXTS
 from tests.helpers.waiting import until
 
-PAGE = TEXTS["example-programs.md"].split("## Run a self-play loop")[1]
+PAGE = TEXTS["run-unchanged-programs.md"].split("## A self-play loop")[1].split("\n## ")[0]
 RULES = dict(re.findall(r"<!-- file: (\S+)\.yaml -->\n```yaml\n(.*?)```", PAGE, re.DOTALL))
 STARTED = {"gpu-1": "play", "gpu-2": "play", "trainer": "train"}
 

@@ -11,7 +11,7 @@ from tests.helpers.manual import TEXTS
 from tests.helpers.waiting import until
 
 [RULES] = re.findall(
-    r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["use-rented-machines.md"], re.DOTALL
+    r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["add-a-second-trainer.md"], re.DOTALL
 )
 
 
