@@ -41,10 +41,9 @@ PARTS = {
         "python-api": "the client and the embedded peer",
         "file-kinds-and-metadata": "what is checked, and how to add a kind",
         "folder-rules": "when a file is published and delivered",
-        "your-own-files": "leftovers, and files in the way of a delivery",
+        "your-own-files": "files in the way of a delivery, leftovers, and what dedupe leaves out",
         "mirror-rules": "how saves are inferred, sent and replaced",
         "queues": "outboxes and inboxes: when a file is sent, and when it is deleted",
-        "duplicate-rules": "what dedupe leaves out",
         "sqlite": "locks, tight disks and deleted games",
         "many-files": "how changes are found, and the limits",
         "placement-and-priorities": "roles, copies, and traffic between regions",
@@ -71,4 +70,4 @@ PAGES = {name: f"{part.lower()}/{name}.md" for part, names in PARTS.items() for 
 PAGES["changelog"] = "../CHANGELOG.md"
 PAGES["contents"] = "contents.md"
 # The manual of 0.12.0 shows these topics.
-RENAMED = {"upgrade-or-downgrade": "upgrade", "releases": "changelog"}
+RENAMED = {"upgrade-or-downgrade": "upgrade", "releases": "changelog", "duplicate-rules": "your-own-files"}
