@@ -79,7 +79,10 @@ def test_terminal_gets_rendered_markdown() -> None:
     assert b"\x1b[" in shown and b"# Change" not in shown and b"Change settings" in shown
 
 
-@pytest.mark.parametrize(("topic", "title"), [("upgrade-or-downgrade", "Upgrade"), ("releases", "Changelog")])
+@pytest.mark.parametrize(
+    ("topic", "title"),
+    [("upgrade-or-downgrade", "Upgrade"), ("releases", "Changelog"), ("duplicate-rules", "Your own files")],
+)
 def test_topics_of_the_last_manual_still_open(topic: str, title: str, capsys: Captured) -> None:
     assert main(["help", topic]) == 0
     assert capsys.readouterr().out.startswith(f"# {title}")
