@@ -39,10 +39,9 @@ PARTS = {
         "python-api": "the client and the embedded peer",
         "file-kinds-and-metadata": "what is checked",
         "folder-rules": "when a file is published and delivered",
-        "your-own-files": "leftovers, and files in the way of a delivery",
+        "your-own-files": "files in the way, leftovers and dedupe",
         "mirror-rules": "how saves are inferred",
         "queues": "outboxes and inboxes",
-        "duplicate-rules": "what dedupe leaves out",
         "sqlite": "locks, tight disks and deleted games",
         "many-files": "how changes are found; limits",
         "placement-and-priorities": "roles, copies and zones",
@@ -71,6 +70,7 @@ PAGES["contents"] = "contents.md"
 # The manual of 0.12.0 shows these topics.
 RENAMED = {
     "avoid-duplicate-files": "replace-rsync",
+    "duplicate-rules": "your-own-files",
     "name-your-own-folders": "run-reinforcement-learning",
     "releases": "changelog",
     "try-it-on-one-machine": "start-a-cluster",

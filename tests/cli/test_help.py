@@ -85,6 +85,7 @@ def test_terminal_gets_rendered_markdown() -> None:
         ("upgrade-or-downgrade", "Upgrade"),
         ("releases", "Changelog"),
         ("avoid-duplicate-files", "Replace rsync"),
+        ("duplicate-rules", "Your own files"),
         ("name-your-own-folders", "Run reinforcement learning"),
         ("try-it-on-one-machine", "Start a cluster"),
     ],
