@@ -3,7 +3,8 @@
 A user runs `ringgossip token -o trainer.token` in a mirrored run folder, which also has the job's `.env`.
 Workers are rented, and must get neither. A file's mode shows nothing, because `mkstemp` makes every file 600.
 
-Content counts only if the secret is the whole file: a corpus may quote a key.
+A key counts only if it is the whole file, because a corpus may quote one. A token also counts inside a small
+file, such as a job script with `ringgossip join TOKEN`.
 """
 
 import re
@@ -43,7 +44,8 @@ CREDENTIALS: Final = "files of this name usually hold credentials"
 _MIN_BYTES: Final = 64  # one gossip key
 _MAX_BYTES: Final = 64 << 10  # A private key with its chain of certificates has a few KiB.
 _SMALLEST_PAGE: Final = 512
-_TOKEN: Final = re.compile(r"""["']?ringgossip\d+_[\w\s-]{100,}["']?""", re.ASCII)
+_TOKEN: Final = re.compile(r"ringgossip\d+_[\w-]{100}", re.ASCII)
+_WRAPPED_TOKEN: Final = re.compile(r"""["']?ringgossip\d+_[\w\s-]{100,}["']?""", re.ASCII)
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----.*?(-----END [A-Z0-9 ]+-----|\Z)", re.DOTALL)
 _PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY")
 # What `openssl pkcs12` writes between the blocks.
@@ -78,8 +80,8 @@ def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: F
     if b"\0" in content:
         return ""  # Binary data, which is slow to decode.
     text = content.decode("utf-8-sig", errors="replace").strip()
-    if _TOKEN.fullmatch(text):
-        return "it is a token that admits machines to a cluster"
+    if _TOKEN.search(text) or _WRAPPED_TOKEN.fullmatch(text):
+        return "it has a token that admits machines to a cluster"
     if _PRIVATE_KEY.search(text):
         between_blocks = _PEM_BLOCK.sub("\n", text).splitlines()
         if all(map(_PEM_ATTRIBUTE.fullmatch, between_blocks)):

@@ -25,7 +25,9 @@ def token(tmp_path):
     return make_token(tmp_path / "authority", seeds=("127.0.0.1:1",)).text().encode()
 
 
-@pytest.mark.parametrize("saved", [b"%s", b"%s\n", b"\xef\xbb\xbf%s\r\n", b'"%s"\n'])
+@pytest.mark.parametrize(
+    "saved", [b"%s", b"%s\n", b"\xef\xbb\xbf%s\r\n", b'"%s"\n', b"#!/bin/sh\nringgossip join %s &\n"]
+)
 def test_token_is_a_secret_however_it_was_saved(token, saved):
     assert "token" in secret_in(saved % token)
 
@@ -35,8 +37,8 @@ def test_private_key_is_a_secret(content):
     assert secret_in(content) == "it is a private key"
 
 
-def test_corpus_may_quote_a_secret(token):
-    for content in (PUBLIC, b"A key looks like this:\n" + PRIVATE, b'{"text": "%s"}' % token):
+def test_corpus_may_quote_a_key():
+    for content in (PUBLIC, b"A key looks like this:\n" + PRIVATE, b"ringgossip join ringgossip1_..."):
         assert not secret_in(content)
 
 
