@@ -546,18 +546,20 @@ async def test_users_symlink_gives_way_with_a_checksum_that_the_author_lacks(sta
 
 
 @stale_trainer
-async def test_rollback_names_the_symlink_that_still_has_the_bad_model(start, a, b):
+async def test_rollback_takes_the_symlink_along_and_names_a_copy_with_another_past(start, a, b):
     for machine in a, b:
         (machine.work / "models/best.bin").symlink_to("model.bin")
     for text in "good", "bad":
         model(a, text)
         model(a, text, name=f"archived-{text}.bin")
+        model(a, text.replace("good", "other"), name="champion.bin")
         await trio.sleep(40)
     [warning] = (await a.peer.rollback("models", "model.bin", to=1)).warnings
-    assert "best.bin" in warning and "archived" not in warning
-    assert not (await a.peer.rollback("models", "best.bin", to=1)).warnings
+    assert "champion.bin" in warning and "best" not in warning and "archived" not in warning
     await trio.sleep(40)
     assert (b.work / "models/best.bin").read_text() == "good"
+    assert (b.work / "models/champion.bin").read_text() == "bad"
+    assert (await a.peer.rollback("models", "best.bin", to=1)).unchanged
 
 
 with_checksums = on(

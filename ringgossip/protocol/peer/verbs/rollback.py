@@ -1,13 +1,14 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version.
 
 The user names one version, the target. Other files may have to go back with it: the shards that an index
-names, and with `--save` the rest of its save and what `later_saves.py` adds. Each file's bundle is published
-just before that file.
+names, its symlinks, and with `--save` the rest of its save and what `later_saves.py` adds. Each file's bundle
+is published just before that file.
 """
 
 from itertools import chain
 
 from ringgossip._base.text import command_for, names_text
+from ringgossip.content.counted import has_weights
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import GROWING, Record
 from ringgossip.content.saves import SavedFile, members_of, pack_save, writing_order
@@ -62,7 +63,8 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
 
     warnings += yield from later_saves.end(m, later.ending, whole_save, deadline)
     if replaced is not None and replaced.root != largest.record.root:
-        warnings += _same_content_warnings(m, replaced)
+        target = max(targets, key=lambda record: record.size)
+        warnings += yield from _roll_back_aliases(m, ticket, replaced, target, deadline, request)
     return largest._replace(warnings=tuple(warnings))
 
 
@@ -87,25 +89,44 @@ def _may_be_replaced(m: Machines, listed: Record) -> bool:
     return is_named_kind(listed.kind) and listed.origin == m.name and GROWING not in listed.metadata
 
 
-def _same_content_warnings(m: Machines, replaced: Record) -> tuple[str, ...]:
-    """Return a warning if other names were overwritten with the content that a rollback has replaced.
+def _roll_back_aliases(
+    m: Machines, ticket: int, replaced: Record, target: Record, deadline: float, request: RollbackRequest
+) -> Task[tuple[str, ...]]:
+    """Roll back the other names that went from the weights of `target` to `replaced`; return warnings.
 
-    The symlink `best.pth` leads to `model.pth`, but has versions of its own, so its readers keep the bad
-    model. A name that never had other content, such as `step-200.pth`, has nothing to go back to.
+    The symlink `best.pth` leads to `model.pth`, but has versions of its own, so its readers would keep the
+    bad model. A name that had other weights before is only reported: we cannot tell which version is good.
     """
-    names = []
+    left = []
+    for other in _overwritten_with(m, replaced):
+        slot = Slot(other.kind, other.origin, other.name)
+        candidates = yield from versions.find_near(m, slot, target, deadline)
+        earlier = next((record for record in candidates if record.root == target.root), None)
+        is_alias = other.origin == replaced.origin and has_weights(other)
+        if earlier is None or not is_alias:
+            left.append(other.name)
+            continue
+        try:
+            yield from _roll_back_to(m, ticket, earlier, [], deadline, request)
+        except OperationFailed:
+            left.append(other.name)
+    if not left:
+        return ()
+    return (
+        f"readers still get the replaced content as {names_text(left)}: roll back each name that they load",
+    )
+
+
+def _overwritten_with(m: Machines, replaced: Record) -> list[Record]:
+    """Return the current versions with this content, except of names that never had another."""
+    found = []
     for other in m.catalog.with_root(replaced.kind, replaced.root):
         is_current = other == m.catalog.latest(other.kind, other.name)
         first_valid_sequence = other.attrs.since + 1  # Earlier versions were withdrawn, or have expired.
         has_older_version = other.sequence > first_valid_sequence
         if is_current and has_older_version:
-            names.append(other.name)
-    names.sort()
-    if not names:
-        return ()
-    return (
-        f"readers still get the replaced content as {names_text(names)}: roll back each name that they load",
-    )
+            found.append(other)
+    return sorted(found, key=lambda record: record.name)
 
 
 def _ended_files_in(m: Machines, slot: Slot) -> list[Slot]:
