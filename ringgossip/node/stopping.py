@@ -107,8 +107,7 @@ class Stopping:
             )
         if in_doubt := self._syncing.games_in_doubt():
             emit(
-                f"{names_text(in_doubt)} left the shared folder, and this disk does not show whether games "
-                "were added just before: if you moved it, keep it",
+                f"{names_text(in_doubt)} may have games that were not published: if it still exists, keep it",
                 "warning",
             )
         has_failures = any(

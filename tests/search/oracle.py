@@ -8,7 +8,7 @@
 5. A node that had a whole checkpoint still has one, unless a command, a rule or a lost disk removed it.
 6. Soon after a disk runs short, the peer has released what it may.
 
-The last two are in `reserves.py`. `extracts.py` extends the first to deleted games, and `reverted_models.py`
+The last two are in `reserves.py`. `extracts.py` extends the first to deleted games, and `going_back.py`
 to earlier models.
 
 A mirror without commits may group or hold files wrongly. Such a finding is marked `is_guess`, and counted.

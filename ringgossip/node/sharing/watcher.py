@@ -320,6 +320,10 @@ class SharedFolder:
             name: f"{reasons[name]}; to send it anyway, run `{commands[name]}`" for name in holds
         }
 
+    def games_in_doubt(self) -> list[Path]:
+        """Return the files that may have games which this peer cannot publish."""
+        return [*self.departures.in_doubt(), *(self.share.folder / name for name in self._lone_wals())]
+
     def _lone_wals(self) -> dict[str, str]:
         """Return name -> reason for the WALs without a database that may have unpublished games."""
         being_read = {wal.inode for wal in self.attempts.stray_wals.by_name.values()}

@@ -145,10 +145,8 @@ class SyncVerbs:
         await self._shares.flush(trio.current_time() + seconds)
 
     def games_in_doubt(self) -> list[str]:
-        """Return the files that left their folder unobserved. They fail a drain, but not a stop."""
-        return sorted(
-            str(path) for folder in self._shares.observed() for path in folder.departures.in_doubt()
-        )
+        """Return the files that left unobserved, and lone WALs. They fail a drain, but not a stop."""
+        return sorted(str(path) for folder in self._shares.observed() for path in folder.games_in_doubt())
 
     async def run_drain(self, seconds: float, is_stop: bool = False, is_brief: bool = False) -> DrainResult:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""

@@ -70,6 +70,17 @@ async def test_last_games_arrive_from_files_that_have_left(start: Start, a: Mach
 
 
 @on(**PAIR)
+async def test_drain_fails_while_a_wal_has_no_database(start: Start, a: Machine, b: Machine) -> None:
+    wal = a.work / "games/renamed.db-wal"
+    wal.write_bytes(b"the last games")
+    await trio.sleep(15)
+    result = await a.peer.drain(30)
+    assert not result.complete and str(wal) in str(result)
+    wal.unlink()
+    assert (await a.peer.drain(30)).complete
+
+
+@on(**PAIR)
 async def test_file_that_was_empty_is_followed_until_it_is_compressed(
     start: Start, a: Machine, b: Machine
 ) -> None:
@@ -99,7 +110,7 @@ async def test_database_without_its_wal_is_named_until_it_is_back(
     await trio.sleep(15)
     games = record(a, path, connected=True)
     path.rename(away)
-    assert list((await a.peer.drain()).unpublished) == [str(away)]
+    assert list((await a.peer.drain()).unpublished) == [str(away), f"{path}-wal"]
     assert str(away) in warnings(a)
 
     away.rename(path)
