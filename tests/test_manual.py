@@ -21,7 +21,7 @@ from ringgossip.client import Client
 from ringgossip.config import PeerConfig, key_descriptions, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.eligibility import CODES
+from ringgossip.protocol.policy.receiving_rules import CODES
 from ringgossip.simulation.faults.plans import FAULTS
 from ringgossip.simulation.stories.schema import BLOCKS as STORY_BLOCKS
 from ringgossip.simulation.stories.schema import TASKS, PeerBlock, StoryFile

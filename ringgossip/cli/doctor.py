@@ -61,7 +61,7 @@ from ringgossip.node.results import folders_to_json
 from ringgossip.node.seed_names import addresses_of
 from ringgossip.problems import ERROR, HEALTHY, Problem
 from ringgossip.protocol.core import Dial
-from ringgossip.protocol.policy.eligibility import disk_stops
+from ringgossip.protocol.policy.receiving_rules import disk_stops
 from ringgossip.storage.files.disk import disk_use
 from ringgossip.storage.files.openers import why_readers_are_unknown
 from ringgossip.storage.files.private_folders import stated

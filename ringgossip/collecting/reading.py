@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from ringgossip.content.kinds.games import uri_of
-from ringgossip.content.metadata import check_board_type, check_num_players
+from ringgossip.content.user_metadata import check_board_type, check_num_players
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.filters import BOARD_ALIASES
 

@@ -27,7 +27,7 @@ artifact or name still find them, and the digests still cover them. Only `record
 
 The caller verifies the signatures of records and certificates before offering them.
 
-`certificates.py` keeps the certificates, and `sets.py` the digests by which catalogs are compared.
+`known_certificates.py` keeps the certificates, and `sets.py` the digests by which catalogs are compared.
 """
 
 import heapq
@@ -47,8 +47,8 @@ from ringgossip.content.archive import (
     entry_for,
 )
 from ringgossip.content.batches import is_batch, is_page
-from ringgossip.content.certificates import Certificates
 from ringgossip.content.cutoffs import Cutoffs
+from ringgossip.content.known_certificates import Certificates
 from ringgossip.content.order import precedence
 from ringgossip.content.record import (
     EPOCH,

@@ -47,8 +47,8 @@ from ringgossip.kinds import KINDS, MAX_VERSIONS, is_kind_name
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
 
-from ringgossip.content.metadata import MAX_METADATA_BYTES
 from ringgossip.content.names import check_artifact_name, is_folder_name
+from ringgossip.content.user_metadata import MAX_METADATA_BYTES
 
 Scalar = str | int | float | bool | None
 

@@ -20,7 +20,7 @@ from ringgossip._base.backoff import Backoff
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
 from ringgossip.api.client import Client, Listener
-from ringgossip.content.metadata import config_key_of
+from ringgossip.content.user_metadata import config_key_of
 from ringgossip.embedded.loops import in_trio
 from ringgossip.errors import PeerGone, RinggossipError, UsageError
 from ringgossip.facade.local_peer import LocalPeer

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from ringgossip._base.paths import exists
 from ringgossip.content.kinds import open_steady
-from ringgossip.content.metadata import with_optional
 from ringgossip.content.named_paths import NAMED_PATH, is_pointer_name, meanings, named_path
 from ringgossip.content.pointers import MAX_POINTER_BYTES
 from ringgossip.content.record import Record
+from ringgossip.content.user_metadata import with_optional
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.published.prepared import Prepared
 

@@ -17,7 +17,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.policy.eligibility import Refusal, may_receive
+from ringgossip.protocol.policy.receiving_rules import Refusal, may_receive
 
 _MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
 _MAX_MISSING_VERSIONS: Final = 1024

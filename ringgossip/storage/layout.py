@@ -22,7 +22,7 @@ from ringgossip.config.settings import DiskRules
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.stored_names import in_data_folder
 from ringgossip.errors import StoreError
-from ringgossip.protocol.policy.eligibility import disk_stops
+from ringgossip.protocol.policy.receiving_rules import disk_stops
 from ringgossip.storage.files.disk import (
     NoRoom,
     disk_use,

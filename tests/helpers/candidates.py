@@ -5,7 +5,7 @@ from typing import Any
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.identity import PeerId
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 
 GB = 10**9
 

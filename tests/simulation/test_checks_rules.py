@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy import census, eligibility, rules
-from ringgossip.protocol.policy.eligibility import YES, Refusal
+from ringgossip.protocol.policy import census, receiving_rules, rules
 from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.policy.receiving_rules import YES, Refusal
 from ringgossip.protocol.replicas.assignment import local_demand
 from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.upload.budget import Account
@@ -30,7 +30,7 @@ def failure(name: str, seeds: int = 2) -> str:
 
 def without(code: str) -> Callable[..., Any]:
     """Return a `may_receive` that ignores the rule with reason `code`."""
-    judge = eligibility.may_receive
+    judge = receiving_rules.may_receive
 
     def forgetful(*arguments: Any) -> Any:
         verdict = judge(*arguments)
@@ -44,21 +44,21 @@ def without(code: str) -> Callable[..., Any]:
     [("coordinator", "coordinator"), ("excluded", "excluded"), ("status", "status"), ("disk", "disk")],
 )
 def test_ignored_eligibility_rule_is_detected(story: str, code: str, monkeypatch: Patch) -> None:
-    for room in (rules, local_demand, census, eligibility):
+    for room in (rules, local_demand, census, receiving_rules):
         monkeypatch.setattr(room, "may_receive", without(code))
     monkeypatch.setattr(Members, "reader_of", lambda *_: None)  # Senders enforce `exclude:` too.
     assert failure(story) == "S4"
 
 
 def test_ignored_receive_setting_is_detected(monkeypatch: Patch) -> None:
-    for room in (rules, local_demand, census, eligibility):
+    for room in (rules, local_demand, census, receiving_rules):
         monkeypatch.setattr(room, "may_receive", without("kind"))
     monkeypatch.setattr(census, "wanted_kinds", lambda peer: ("games", "models", "npz"))
     assert failure("subscriptions") == "S4"
 
 
 def test_disk_resuming_too_early_is_detected(monkeypatch: Patch) -> None:
-    stops = eligibility.disk_stops
+    stops = receiving_rules.disk_stops
     monkeypatch.setattr(rules, "disk_stops", lambda stopped, disk, rules: stops(False, disk, rules))
     assert failure("disk") == "S4"
 

@@ -11,7 +11,7 @@ from hypothesis import find, given, settings
 
 from ringgossip.events import PeerLost, PeerRecovered
 from ringgossip.protocol.core import Emit
-from ringgossip.protocol.policy.eligibility import YES
+from ringgossip.protocol.policy.receiving_rules import YES
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.simulation import PeerSpec, World, fault_plans, read_story, run_story

@@ -24,7 +24,7 @@ from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_table import MemberEntry
 from ringgossip.protocol.peer import PeerCore, on_copies
 from ringgossip.protocol.peer.dispatch import finish
-from ringgossip.protocol.policy.eligibility import YES
+from ringgossip.protocol.policy.receiving_rules import YES
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap

@@ -21,7 +21,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ringgossip.content.metadata import Value
+from ringgossip.content.user_metadata import Value
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 

@@ -12,8 +12,8 @@ from typing import Final
 from ringgossip.content.folders import BLOCK_BYTES, DISK_BYTES, Listing
 from ringgossip.content.kinds import Inspection, check_arrival, distcp, inspect_source
 from ringgossip.content.kinds.models import inspect_if_zip
-from ringgossip.content.metadata import Value
 from ringgossip.content.shards import INDEXES
+from ringgossip.content.user_metadata import Value
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 

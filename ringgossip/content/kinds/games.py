@@ -24,7 +24,7 @@ from typing import Any, Protocol
 from ringgossip._base.compat import sqlite_code
 from ringgossip._base.paths import exists, is_file
 from ringgossip.content.kinds import Inspection, open_steady
-from ringgossip.content.metadata import Value
+from ringgossip.content.user_metadata import Value
 from ringgossip.errors import ArtifactRefused
 from ringgossip.filters import ANY_CONFIG, CONFIGS, Config, read_configs, write_configs
 

@@ -14,12 +14,12 @@ from typing import Final
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
-from ringgossip.content.metadata import with_facts
 from ringgossip.content.named_paths import NAMED_PATH, link_text, named_path
 from ringgossip.content.order import folders_above, is_mirrored, pattern_of
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.content.user_metadata import with_facts
 from ringgossip.folders.mirror.joint_steps import must_merge
 from ringgossip.folders.mirror.mirror import Mirror
 from ringgossip.folders.sharing.overruled import OverruledFiles, overruled

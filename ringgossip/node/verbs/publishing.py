@@ -9,9 +9,9 @@ from typing import Any
 import trio
 
 from ringgossip.config.settings import check_terms
-from ringgossip.content.metadata import describe
 from ringgossip.content.names import is_folder_name
 from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.content.user_metadata import describe
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.node.engine import Engine

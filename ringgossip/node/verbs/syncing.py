@@ -13,7 +13,7 @@ from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER as COLLECTED
 from ringgossip.config.settings import DRAIN_SECONDS, PRIORITIES
-from ringgossip.content.metadata import describe, parse_config_key
+from ringgossip.content.user_metadata import describe, parse_config_key
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
 from ringgossip.node.engine import Engine

@@ -21,7 +21,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
 from ringgossip.protocol.policy.census import WantedBecause, refusal_code
-from ringgossip.protocol.policy.eligibility import Eligibility
+from ringgossip.protocol.policy.receiving_rules import Eligibility
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 
 WRITES, READS, FAILS = "w", "r", "-"

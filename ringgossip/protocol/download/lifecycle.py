@@ -36,7 +36,7 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.source_availability import SourceAvailability
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory

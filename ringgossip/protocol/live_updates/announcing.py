@@ -19,7 +19,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.live_updates.audience import Audience
-from ringgossip.protocol.policy.eligibility import may_receive
+from ringgossip.protocol.policy.receiving_rules import may_receive
 from ringgossip.wire.messages import News
 
 # Seconds that a version must have left to live. A node that lacks the next record would let it expire.

@@ -11,7 +11,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import Census, first_match, wanted_kinds
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.rules import Rules
 
 

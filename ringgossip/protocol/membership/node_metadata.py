@@ -6,8 +6,8 @@ The packed form is a 64-byte Ed25519 signature followed by the msgpack array
      provider, storage group, disk used, training, patience, software,
      state, refuses, wants, disk free, abilities, host, zone]
 
-`refuses` holds refusal codes from `policy/eligibility.py`: one per kind in `FIRST_KINDS` order (empty if the
-kind is accepted), then `kind:code` for each other refused kind. `wants` lists kinds. The oldest layout
+`refuses` holds refusal codes from `policy/receiving_rules.py`: one per kind in `FIRST_KINDS` order (empty if
+the kind is accepted), then `kind:code` for each other refused kind. `wants` lists kinds. The oldest layout
 ends before `state`; it is still read, so that such a member can be named when it is refused.
 `abilities`, `host` and `zone` are omitted from the end when empty.
 

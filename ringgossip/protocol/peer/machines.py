@@ -28,8 +28,8 @@ from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
-from ringgossip.protocol.catalog.archiving import Archiving
 from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.ended_records import Archiving
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.retirements import Retirements
 from ringgossip.protocol.catalog.rumors import Rumors

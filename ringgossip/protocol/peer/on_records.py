@@ -39,7 +39,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.peer import on_copies, on_members
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire.messages import Batch, Holding, Message, News, Records
 

@@ -29,7 +29,7 @@ from ringgossip.filters import Filter, InnerExclusions, Skipping
 from ringgossip.identity import PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.policy.eligibility import CODES, Candidate, Eligibility, Refusal, may_receive
+from ringgossip.protocol.policy.receiving_rules import CODES, Candidate, Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.weights import holder_worth
 

@@ -1,6 +1,6 @@
 """Suggest to the user a `keep:` rule that suits a disk.
 
-This is only advice. `eligibility.py` enforces the limits of `disk:`.
+This is only advice. `receiving_rules.py` enforces the limits of `disk:`.
 """
 
 from bisect import bisect_left
@@ -8,7 +8,7 @@ from typing import Final
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
-from ringgossip.protocol.policy.eligibility import disk_stops
+from ringgossip.protocol.policy.receiving_rules import disk_stops
 
 # The room is divided into parts: one for the newest files, and two for the older ones that stay here.
 _PARTS: Final = 3

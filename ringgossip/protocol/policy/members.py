@@ -21,8 +21,8 @@ from ringgossip.protocol.membership.node_metadata import (
     kinds_of,
     unknown_kinds,
 )
-from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.outranked_versions import RANKED_KINDS
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.settings import RuleSettings
 
 _MAX_CANDIDATES = 64  # in the cache

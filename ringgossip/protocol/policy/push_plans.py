@@ -11,7 +11,7 @@ from dataclasses import replace
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import RandomSource
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.weighted_sampling import FairSampler
 from ringgossip.strategies import NEVER, PLANS, Plan
 

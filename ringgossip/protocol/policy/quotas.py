@@ -17,7 +17,7 @@ from ringgossip.content.folders import DISK_BYTES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.policy.eligibility import YES, Eligibility, Refusal
+from ringgossip.protocol.policy.receiving_rules import YES, Eligibility, Refusal
 from ringgossip.protocol.policy.rules import Rules
 
 _MIN_CHARGE = 4096  # Even an empty file takes a block and a row of the index.

@@ -41,7 +41,10 @@ from ringgossip.protocol.policy.census import (
     wants_some,
     with_narrowed_role,
 )
-from ringgossip.protocol.policy.eligibility import (
+from ringgossip.protocol.policy.members import Members
+from ringgossip.protocol.policy.outranked_versions import RANKED_KINDS, Ranking
+from ringgossip.protocol.policy.push_plans import plan_for
+from ringgossip.protocol.policy.receiving_rules import (
     Candidate,
     Refusal,
     disk_blocks,
@@ -50,9 +53,6 @@ from ringgossip.protocol.policy.eligibility import (
     receivable_kinds,
     refusals,
 )
-from ringgossip.protocol.policy.members import Members
-from ringgossip.protocol.policy.outranked_versions import RANKED_KINDS, Ranking
-from ringgossip.protocol.policy.push_plans import plan_for
 from ringgossip.protocol.policy.rescan_queue import RescanQueue
 from ringgossip.protocol.policy.weights import MemberWeights
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings

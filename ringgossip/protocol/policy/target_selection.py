@@ -8,8 +8,8 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Choose, Emit, Out, RandomSource
 from ringgossip.protocol.policy.census import wanted_kinds
-from ringgossip.protocol.policy.eligibility import CODES, Candidate, Refusal, may_push, may_receive
 from ringgossip.protocol.policy.push_plans import is_pushed, push_targets
+from ringgossip.protocol.policy.receiving_rules import CODES, Candidate, Refusal, may_push, may_receive
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weighted_sampling import FairSampler
 

@@ -11,7 +11,7 @@ from math import fsum, inf
 from ringgossip._base.frozen import frozen
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 
 AGE_CAP = 10.0  # points for a peer with which we have not synced for `_AGE_CAP_SECONDS`
 _AGE_CAP_SECONDS = 3600

@@ -19,7 +19,7 @@ from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing

@@ -5,8 +5,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.metadata import parse_config_key
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.user_metadata import parse_config_key
 from ringgossip.errors import UsageError
 from ringgossip.events import (
     ArtifactRejected,

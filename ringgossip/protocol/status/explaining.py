@@ -22,7 +22,7 @@ from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.source_availability import NO_HOLDER
 from ringgossip.protocol.policy.census import WantedBecause
-from ringgossip.protocol.policy.eligibility import Eligibility, Refusal, may_receive
+from ringgossip.protocol.policy.receiving_rules import Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name

@@ -1,6 +1,6 @@
 """The downloads in progress: reserve their space, choose the file that each starts from, and end them.
 
-`writing.py` stores the chunks that arrive, and `finishing.py` makes a complete download visible.
+`arriving_chunks.py` stores the chunks that arrive, and `finishing.py` makes a complete download visible.
 """
 
 import contextlib
@@ -26,6 +26,7 @@ from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.whole_copies import why_whole
+from ringgossip.storage.incoming.arriving_chunks import write_chunk
 from ringgossip.storage.incoming.growing import find_prefix
 from ringgossip.storage.incoming.hashed import save_hashed
 from ringgossip.storage.incoming.in_place import InPlace, NotInPlace
@@ -35,7 +36,6 @@ from ringgossip.storage.incoming.partial import ChunkDonor, Keeper, Partial
 from ringgossip.storage.incoming.reserve import Reserve
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import SPARE_FROM, Basis, IdleFile, Spares
-from ringgossip.storage.incoming.writing import write_chunk
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
 

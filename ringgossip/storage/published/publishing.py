@@ -16,7 +16,6 @@ from ringgossip._base.folder_markers import marked_folder
 from ringgossip.content.batches import CHUNK_BYTES, is_batch
 from ringgossip.content.descent import descent
 from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
-from ringgossip.content.metadata import with_facts
 from ringgossip.content.names import is_folder_name, require_artifact_name
 from ringgossip.content.record import (
     EXECUTABLE,
@@ -28,6 +27,7 @@ from ringgossip.content.record import (
     is_jsonl_name,
     without_epoch,
 )
+from ringgossip.content.user_metadata import with_facts
 from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS, Kind

@@ -20,7 +20,7 @@ THIEF: Program = (
     """
 from ringgossip.cli import main
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.certificates import Certificates
+from ringgossip.content.known_certificates import Certificates
 from ringgossip.content.record import MAX_SEQUENCE
 from ringgossip.protocol.membership.member_states import MemberStates
 honest = Catalog.sequence_after

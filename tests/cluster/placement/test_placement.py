@@ -19,7 +19,7 @@ from ringgossip.client import Artifact
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.census import Census
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from tests.helpers.cluster import Cluster, Node, probe_rounds
 from tests.helpers.waiting import TIMEOUT, until
 

@@ -18,10 +18,10 @@ COUNT = 1000  # a full batch, which is archived at once
 HASTY = """
 import sys
 from ringgossip.cli import main
-from ringgossip.protocol.catalog import archiving
+from ringgossip.protocol.catalog import ended_records
 
-archiving._DELAY, stored = 0.1, archiving.Archiving.on_records_stored
-archiving.Archiving.on_records_stored = lambda *args: (
+ended_records._DELAY, stored = 0.1, ended_records.Archiving.on_records_stored
+ended_records.Archiving.on_records_stored = lambda *args: (
     stored(*args), print("archived", file=sys.stderr, flush=True)
 )
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from ringgossip.events import (
 )
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from tests.helpers.cores import KB, core, give_input, holders, long_world_of, sync, told, wanting_of

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.policy.census import Census, WantedBecause, wanted_kinds
-from ringgossip.protocol.policy.eligibility import Candidate, Refusal
+from ringgossip.protocol.policy.receiving_rules import Candidate, Refusal
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from tests.helpers.candidates import disk, peer
 from tests.helpers.facts import Saying

@@ -6,8 +6,8 @@ import pytest
 
 from ringgossip._base.disk_use import DiskUse, Inodes
 from ringgossip.config.settings import DiskRules
-from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.protocol.policy.keep_advice import keep_line, room_for_replicas
+from ringgossip.protocol.policy.receiving_rules import disk_stops
 from ringgossip.storage.files.disk import inodes_of
 
 GB = 10**9

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from ringgossip.identity import PeerId
-from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.push_plans import is_pushed, plan_for, push_targets
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.weighted_sampling import FairSampler, max_missed_draws, sample
 from ringgossip.strategies import NEVER, PLANS, Plan
 from tests.helpers.candidates import peer

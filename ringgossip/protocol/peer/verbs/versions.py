@@ -25,7 +25,7 @@ from ringgossip.protocol.peer.verbs.wait import (
     wait_for_catalog,
     why_unknown,
 )
-from ringgossip.protocol.policy.eligibility import CODES
+from ringgossip.protocol.policy.receiving_rules import CODES
 from ringgossip.protocol.replicas.history.trash_queries import Survey
 from ringgossip.protocol.requests.answers import Arrived, HistoryRequest, KeptVersion, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task

@@ -16,7 +16,7 @@ from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
 from ringgossip.protocol.live_updates.batches import FOLLOW_SECONDS
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.policy.rules import OVERDUE
 from ringgossip.protocol.requests.answers import Arrived, RollbackRequest, VersionsRequest, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task

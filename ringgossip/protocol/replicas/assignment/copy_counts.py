@@ -23,7 +23,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders

@@ -22,8 +22,8 @@ from ringgossip.filters import Skipping
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.download_order import SizeClass, lane_of, rank_of
-from ringgossip.protocol.policy.eligibility import YES, Eligibility, may_receive
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.receiving_rules import YES, Eligibility, may_receive
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 

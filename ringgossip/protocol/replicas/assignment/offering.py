@@ -17,7 +17,7 @@ from ringgossip.protocol.core import Out, RandomSource
 from ringgossip.protocol.links.connections import Dialing, Unsent
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import selects
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.rendezvous_hashing import rendezvous
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weighted_sampling import sample

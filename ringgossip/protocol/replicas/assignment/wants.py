@@ -18,8 +18,8 @@ from ringgossip.identity.member import MemberState
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import WantedBecause, first_match, refusal_code, wanted_by_filter
-from ringgossip.protocol.policy.eligibility import CODES, Candidate, Eligibility, Refusal
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.receiving_rules import CODES, Candidate, Eligibility, Refusal
 from ringgossip.protocol.policy.rules import OVERDUE, Rules
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders

@@ -20,8 +20,8 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.content.counted import checkpoint_of, folders_of, has_weights, may_be_companion
 from ringgossip.content.record import Record
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.protocol.policy.quotas import Account, charge_of
+from ringgossip.protocol.policy.receiving_rules import disk_stops
 from ringgossip.protocol.replicas.history.order import AgeLimit, EndedSave, Limit, SizeLimit
 from ringgossip.protocol.replicas.removal.keep_window import counts_toward_newest
 

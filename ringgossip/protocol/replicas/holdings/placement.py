@@ -29,7 +29,7 @@ from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import Incumbents, is_spot, selects
-from ringgossip.protocol.policy.eligibility import Candidate, Refusal, may_push
+from ringgossip.protocol.policy.receiving_rules import Candidate, Refusal, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions

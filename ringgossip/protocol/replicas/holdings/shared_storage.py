@@ -34,7 +34,7 @@ from ringgossip.protocol.core import (
     UnreadableHere,
     WantChanged,
 )
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 from ringgossip.wire.messages import SharedPathWanted
 

@@ -21,7 +21,7 @@ from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.membership.remembered import RememberedMembers
-from ringgossip.protocol.policy.eligibility import may_push
+from ringgossip.protocol.policy.receiving_rules import may_push
 
 _MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, which can only overstate a lag
 _MAX_CHECKED: Final = 1000  # `has_more_under_way` checks at most this many artifacts,

@@ -27,7 +27,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, WantChanged
-from ringgossip.protocol.policy.eligibility import YES, Eligibility, Refusal
+from ringgossip.protocol.policy.receiving_rules import YES, Eligibility, Refusal
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.protocol.replicas.removal.guard import Guard

@@ -9,7 +9,7 @@ from typing import Final
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketVersionsNeeded, Out
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.replicas.redundancy.drain_state import DrainItem, DrainRun, OfferState, by_risk
 from ringgossip.protocol.replicas.redundancy.older_version_repair import is_replicated_when_old
 from ringgossip.wire.messages import EarlierOffer

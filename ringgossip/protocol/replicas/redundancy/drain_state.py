@@ -10,7 +10,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.weights import quality_of, risk_sort_key
 from ringgossip.protocol.replicas.holdings.placement import StandIn
 from ringgossip.protocol.replicas.holdings.required_copies import (

@@ -30,7 +30,7 @@ from ringgossip.protocol.catalog.pointer_rules import FolderRules, IsThere
 from ringgossip.protocol.catalog.version_choice import Choice, Slot
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.assignment.local_demand import content_of
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 

@@ -28,7 +28,7 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, LimitsReached, Out
 from ringgossip.protocol.policy.census import wanted_kinds
-from ringgossip.protocol.policy.eligibility import Refusal
+from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.first_seen import CLOCK_TOLERANCE, FirstSeenTimes
 from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles

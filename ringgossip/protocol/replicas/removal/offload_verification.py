@@ -14,7 +14,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out, VerifyCopy
-from ringgossip.protocol.policy.eligibility import Candidate, may_push
+from ringgossip.protocol.policy.receiving_rules import Candidate, may_push
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.removal.eviction import Eviction
 from ringgossip.wire.messages import Verified, VerifyWanted

@@ -3,7 +3,13 @@ import math
 import msgpack
 import pytest
 
-from ringgossip.content.metadata import config_key_of, describe, make_config_key, parse_config_key, with_facts
+from ringgossip.content.user_metadata import (
+    config_key_of,
+    describe,
+    make_config_key,
+    parse_config_key,
+    with_facts,
+)
 from ringgossip.errors import UsageError
 
 

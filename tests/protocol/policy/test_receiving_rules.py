@@ -6,7 +6,14 @@ import pytest
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules
-from ringgossip.protocol.policy.eligibility import CODES, Refusal, disk_stops, may_push, may_receive, refusals
+from ringgossip.protocol.policy.receiving_rules import (
+    CODES,
+    Refusal,
+    disk_stops,
+    may_push,
+    may_receive,
+    refusals,
+)
 from tests.helpers.candidates import GB, disk, peer
 
 KINDS = ("games", "models", "npz")
