@@ -215,9 +215,9 @@ def waiting(
     return lambda declared: cast(Any, _method(Verb(declared, True, streamed, key)))
 
 
-def immediate(*, streamed: tuple[str, ...] = (), key: str = "") -> Callable[[F], F]:
+def immediate(*, key: str = "") -> Callable[[F], F]:
     """Declare a verb that the peer answers at once. It is synchronous everywhere. See `waiting`."""
-    return lambda declared: cast(Any, _method(Verb(declared, False, streamed, key)))
+    return lambda declared: cast(Any, _method(Verb(declared, False, key=key)))
 
 
 def attribute(declared: Callable[[Any], T]) -> Attribute[T]:

@@ -114,8 +114,7 @@ _LABELS = {"snapshot": "copying the live database", "hash": "reading", "copies":
 class Bar:
     """Progress bar on standard error. Use as a context manager; call (phase, done, total) from one thread."""
 
-    def __init__(self, shown: bool | None = None) -> None:
-        self._shown = sys.stderr.isatty() if shown is None else shown
+    def __init__(self) -> None:
         self._progress: Progress | None = None
         self._tasks: dict[str, TaskID] = {}
 
@@ -128,7 +127,7 @@ class Bar:
         self._progress.update(self._tasks[phase], completed=done, total=total, amount=amount)
 
     def __enter__(self) -> "Bar":
-        if self._shown:
+        if sys.stderr.isatty():
             from rich.console import Console
             from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 

@@ -229,12 +229,11 @@ class ManifestBuilder:
     Memory grows only with verified pages, so a record with a false size cannot exhaust it.
     """
 
-    __slots__ = ("_chunk_pages", "_lengths", "_missing", "_wanted", "chunk_size", "root", "size")
+    __slots__ = ("_chunk_pages", "_lengths", "_missing", "_wanted", "chunk_size", "size")
 
     def __init__(self, root: bytes, size: int, chunk_size: int) -> None:
         """Start from the fields of a signed record. Raises `UsageError` for an invalid chunk size."""
         check_chunk_size(chunk_size)
-        self.root = root
         self.size = size
         self.chunk_size = chunk_size
         self._lengths = level_lengths(size, chunk_size)

@@ -81,9 +81,7 @@ class CopyChecks:
             problem = await self._dropped_columns(effect, missing) if missing else ""
         except (sqlite3.Error, OSError, OperationFailed, UnicodeError) as error:
             missing, problem = None, describe(error)
-        self._host.perform(
-            self._host.core.games_compared(effect.record, missing, problem, trio.current_time())
-        )
+        self._host.perform(self._host.core.games_compared(missing, problem, trio.current_time()))
 
     async def _missing(self, effect: CompareGames) -> GameId | None:
         record, paths = effect.record, []

@@ -355,7 +355,7 @@ class Engine:
                 self.perform(self.core.request(reply.ticket, request, trio.current_time()))
                 return await reply.wait()
             finally:
-                self.core.cancel(reply.ticket, trio.current_time())
+                self.core.cancel(reply.ticket)
 
     def _start(self, work: Callable[[Any], Awaitable[None]], effect: Effect) -> None:
         """Perform an effect in a task of its own."""

@@ -42,7 +42,7 @@ results of slow effects come back as inputs of `PeerCore`:
     CheckLocation(record, place, peer)  looked(record, path or None, reason, now)
     VerifyCopy(record)           copy_verified(record, intact, now)
     CheckCopy(ticket, ...)       copy_checked(ticket, intact or an error, now)
-    CompareGames(record, ...)    games_compared(record, missing game or () or None, problem, now)
+    CompareGames(record, ...)    games_compared(missing game or () or None, problem, now)
     UseBucket(ticket, job)       bucket_done(ticket, result, now); see `bucket/jobs.py`
     SendLocation(peer, entry, ...)  (the driver sends the SharedPath message itself)
 

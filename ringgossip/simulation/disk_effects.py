@@ -233,10 +233,10 @@ class DiskEffects:
 
         def answer(now: float) -> list[Effect]:
             if record.root not in disk.games:
-                return self._core().games_compared(record, None, "the story gives it no `games`", now)
+                return self._core().games_compared(None, "the story gives it no `games`", now)
             intact = all((one.key, one.sequence) in disk.holdings for one in (record, *effect.others))
             missing = disk.missing_game(record, effect.others, effect.witness) if intact else None
-            return self._core().games_compared(record, missing, "", now)
+            return self._core().games_compared(missing, "", now)
 
         self.later(_COMPARE_SECONDS, answer)
 

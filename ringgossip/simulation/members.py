@@ -31,7 +31,7 @@ from ringgossip.protocol.core import (
     Signer,
 )
 from ringgossip.protocol.links.connections import Dialing
-from ringgossip.protocol.membership.membership import Member, Membership
+from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import MemberMetadata, NodeMetadata
 from ringgossip.protocol.peer.queries import MemberQueries
 from ringgossip.protocol.settings import ProtocolSettings
@@ -177,12 +177,6 @@ class MembersCore:
                 case _ if type(item) not in NOTICES:
                     effects.append(item)
         return effects
-
-    # --- queries ----------------------------------------------------------------------------------
-
-    def members(self) -> tuple[Member, ...]:
-        """Return all known members, including this peer."""
-        return self.membership.members()
 
 
 class MembersWorld(World):

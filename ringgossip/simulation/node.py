@@ -97,7 +97,7 @@ class Node:
         "_booted_at", "_current", "_datagrams_waiting", "_free_at", "_inbox", "_ran", "_wakes", "_woken_at",
         "answers", "awaited", "bodies", "bucket_jobs", "catching", "caught", "clock", "core", "dialect",
         "disk", "disk_effects", "ended_keys", "events", "home", "index", "is_leaving", "kernel", "keys",
-        "name", "paused", "presence", "retired", "service", "shared", "signer", "stopped", "stranger",
+        "name", "paused", "presence", "retired", "service", "shared", "signer", "stranger",
     )  # fmt: skip
 
     def __init__(self, index: int, address: Address, signer: FakeSigner, disk: Disk, shared: Shared) -> None:
@@ -112,7 +112,6 @@ class Node:
         self.presence = Presence.REFUSING
         self.paused = False
         self.is_leaving = False
-        self.stopped: str | None = None  # why the peer asked to be stopped
         self.service = 0.0  # seconds that each input takes
         self.stranger = False
         self.retired = False  # The authority has revoked its credentials.
@@ -173,7 +172,6 @@ class Node:
         self.presence = Presence.RUNNING
         self.paused = False
         self.is_leaving = False
-        self.stopped = None
         self._forget_process()
         self._booted_at = self.kernel.now
         self.core = make_core(self.clock())
@@ -497,7 +495,6 @@ class Node:
         self.kernel.note(self.index, EVENT, 0, repr(effect.event))
 
     def _stop(self, effect: Stop) -> None:
-        self.stopped = effect.reason
         self.halt(Presence.REFUSING)
 
     def _publication(self, effect: Published | PublishRefused) -> None:

@@ -200,7 +200,6 @@ class Store:
         self.end_preview = unsigned.end_preview
         self.disclose = self._holdings.undisclosed.discard
         self.temporary_path = self._publishing.temporary_path
-        self.has_lines = self._publishing.has_lines
         self.take_over = self._publishing.take_over
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older

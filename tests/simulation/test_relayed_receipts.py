@@ -27,7 +27,7 @@ def holders(world: World, origin: int, ticket: int) -> list[str]:
     core, record = world.nodes[origin].core, world.publications[ticket].record
     if core is None or record is None:
         return []
-    return list(core.query.receipt(record.key, record).holders)
+    return list(core.query.receipt(record).holders)
 
 
 def record_of(world: World, ticket: int) -> Record:

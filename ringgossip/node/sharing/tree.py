@@ -40,8 +40,7 @@ _MAX_PREFERRED: Final = 2048  # of the changes of one update; only their folders
 class Subscription:
     """The paths that one entry has yet to examine. `wake` is for the event loop to call."""
 
-    def __init__(self, selection: Selection) -> None:
-        self.selection = selection
+    def __init__(self) -> None:
         self.paths: dict[str, None] = {}
         self.wake: Callable[[], None] = lambda: None
 
@@ -77,7 +76,7 @@ class Tree:
     def subscribe(self, selection: Selection) -> Subscription:
         """Add an entry, before the first update."""
         self._selections.append(selection)
-        self.subscriptions.append(Subscription(selection))
+        self.subscriptions.append(Subscription())
         return self.subscriptions[-1]
 
     def demand_sweep(self) -> int:

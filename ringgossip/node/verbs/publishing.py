@@ -198,7 +198,7 @@ class PublishingVerbs:
         record = answer.record
         if dropped := core.query.dropped_protections(record.key):
             warnings += (dropped.message,)
-        holders = core.query.receipt(record.key, record).holders
+        holders = core.query.receipt(record).holders
         return Receipt(
             *(
                 local_artifact(self._engine, record),

@@ -68,7 +68,6 @@ class BucketMachine:
         self._name = context.signer.certificate.name
         self._catalog = context.catalog
         self._membership = context.membership
-        self._unsent = context.unsent
         self._rules = context.rules
         self._placement = context.placement
         self.contents: Contents = context.placement.bucket

@@ -116,7 +116,6 @@ class Uploads:
         self._access = access
         self._discovery = discovery
         self._claims = claims
-        self._membership = context.membership
         self._pending: dict[bytes, _PendingUpload] = {}  # by key hash
         self._successors = Successors(
             catalog=context.catalog, contents=contents, is_held=context.placement.holders

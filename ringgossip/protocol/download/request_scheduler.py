@@ -123,18 +123,17 @@ class RequestScheduler:
         limit = TokenBucket(self._rules.bandwidth_limit_of(peer).rate, now, LATE)
         self.sources[peer] = ChunkSource(peer, self._strikes.pop(peer, 0), bucket=limit)
 
-    def link_broken(self, peer: PeerId) -> ChunkSource | None:
-        """Remove and return a source; its outstanding requests become available to other sources."""
+    def link_broken(self, peer: PeerId) -> None:
+        """Remove a source; its outstanding requests become available to other sources."""
         source = self.sources.pop(peer, None)
         self.engaged.pop(peer, None)
         if source is None:
-            return None
+            return
         if source.strikes:
             # Strikes survive a reconnect.
             put_newest(self._strikes, peer, source.strikes, _MAX_STRIKE_ENTRIES)
         for pending in list(source.requests.values()):
             self.give_back(source, pending)
-        return source
 
     def limit(self, key: ArtifactKey, bucket: TokenBucket | None) -> None:
         """Limit this artifact's download rate with `bucket`; None removes the limit."""

@@ -94,7 +94,6 @@ class Transfer:
         self._settings = settings
         self._rules = rules
         self._demand = demand
-        self._inventory = inventory
         self._substitute = substitute
         self.has_thin_copy = demand.has_thin_copy
         self._holds_enough = holds_enough or (lambda record, now: inventory.holds(record))

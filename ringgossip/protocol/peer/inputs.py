@@ -318,19 +318,16 @@ class PeerCore:
         m.tasks.start(ticket, create_task(m, ticket, request), now)
         return self.wake(now)
 
-    def cancel(self, ticket: int, now: float) -> list[Effect]:
+    def cancel(self, ticket: int) -> None:
         """Stop tracking a request. The transfers and offers that it started continue."""
         self.machines.tasks.cancel(ticket)
-        return []
 
     def copy_checked(self, ticket: int, intact: bool | OperationFailed, now: float) -> list[Effect]:
         """Handle the result of `CheckCopy`."""
         self.machines.tasks.resume(ticket, intact, now)
         return self.wake(now)
 
-    def games_compared(
-        self, record: Record, missing: GameId | None, problem: str, now: float
-    ) -> list[Effect]:
+    def games_compared(self, missing: GameId | None, problem: str, now: float) -> list[Effect]:
         """Handle the result of `CompareGames`."""
         m = self.machines
         return finish(m, m.predecessors.on_games_compared(missing, problem, now), now)

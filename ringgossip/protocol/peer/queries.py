@@ -192,7 +192,6 @@ class Queries(MemberQueries):
         self.predecessors = m.versions.predecessors
         self.kept_predecessors = m.predecessors.kept_with_reasons
         self.extraction_candidates = m.extraction.candidates
-        self.has_data_of = m.older_version_repair.has_data_of
         self.undo_copies = m.undo.copies
         self.trash_records = m.trash.records
         self.packable_versions = m.stored_form.packable
@@ -426,7 +425,7 @@ class Queries(MemberQueries):
 
     def holders_of_all(self, records: Iterable[Record]) -> list[str]:
         """Return the other nodes, and the bucket, that each have all these versions or later ones."""
-        holder_sets = [set(self.receipt(record.key, record).holders) for record in records]
+        holder_sets = [set(self.receipt(record).holders) for record in records]
         if not holder_sets:
             return []
         return sorted(set.intersection(*holder_sets))

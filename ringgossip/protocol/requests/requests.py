@@ -577,7 +577,6 @@ class Signals:
 
     def __init__(self, context: Context, anti_entropy: AntiEntropy, requests: Requests) -> None:
         self._name = context.name
-        self._catalog = context.catalog
         self._membership = context.membership
         self._rules = context.rules
         self._anti_entropy = anti_entropy

@@ -4,7 +4,7 @@ from collections.abc import Generator
 from dataclasses import dataclass, replace
 from heapq import nsmallest
 
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -49,7 +49,6 @@ class Views:
         self._name = context.name
         self._catalog = context.catalog
         self._inventory = context.inventory
-        self._membership = context.membership
         self._name_of = context.membership.name_of
         self._breakers = context.breakers
         self._replica_map = context.replica_map
@@ -99,7 +98,7 @@ class Views:
             return self._replica_map.holders_of_this_or_later(record)
         return self._replica_map.holders(record)
 
-    def receipt(self, key: ArtifactKey, record: Record) -> ReceiptView:
+    def receipt(self, record: Record) -> ReceiptView:
         """Return the living members that confirmed a copy of this or a later version."""
         living = self._placement.live_peers(self._placement.other_holders(record))
         holders = {self._name_of(peer) for peer in living if peer != self._me}

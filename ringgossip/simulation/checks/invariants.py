@@ -523,7 +523,7 @@ def copy_problems(world: Cluster) -> list[str]:
             wanted = min(query.rule_settings().copies_of(record.kind), wanting)
             if len(holders) < wanted:
                 found.append(f"L3: {record.key.text} has {len(holders)} of {wanted} copies")
-            unknown = holders - set(query.receipt(record.key, record).holders)
+            unknown = holders - set(query.receipt(record).holders)
             # The origin need not know every holder, only as many as the target number of copies.
             if unknown and len(holders) - len(unknown) < wanted:
                 names = ", ".join(sorted(unknown)[:3])

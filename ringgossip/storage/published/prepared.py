@@ -23,10 +23,8 @@ class Prepared:
     chunk_size: int
     root: bytes
     metadata: Mapping[str, Scalar]
-    source: str  # The user's path: absolute, with symlinks unresolved.
     warnings: tuple[str, ...] = ()
     read: bool = True  # False if the source was known to be unchanged and was not read.
-    writer_stall: float = 0.0  # Seconds during which the database's writer was blocked from committing.
     snapshot_seconds: float = 0.0
     snapshot_cost: float = 0.0  # see `SnapshotTaken.cost`
     full_pass: bool = False  # Its snapshot took more than the followed pages of a database.

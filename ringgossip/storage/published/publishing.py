@@ -140,10 +140,8 @@ class Publishing:
             chunk_size=stored.chunk_size,
             root=stored.root,
             metadata=with_facts(stated, taken.row.facts),
-            source=str(path),
             warnings=(*taken.row.warnings, *_stall_note(taken.writer_stall)),
             read=not taken.known,
-            writer_stall=taken.writer_stall,
             snapshot_seconds=taken.seconds,
             snapshot_cost=taken.cost,
             full_pass=taken.full_pass,
@@ -184,7 +182,7 @@ class Publishing:
         taken = SourceRead(stored, SourceRow(b"", stored.root, facts, ()))
         if displaced := self._unsigned.retain(kind, name, "", taken):
             self._unsigned.release(displaced)
-        return Prepared(kind, name, size, chunk_size, stored.root, with_facts(metadata, facts), source="")
+        return Prepared(kind, name, size, chunk_size, stored.root, with_facts(metadata, facts))
 
     def _make_replica(self, stored: StoredFile, key: ArtifactKey) -> None:
         layout = self._holdings.layout
@@ -206,10 +204,6 @@ class Publishing:
             return True
         # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
         return rules.live and not self._rows.known(rules, path, found.pack())
-
-    def has_lines(self, path: Path, name: str) -> bool:
-        """Return whether a file of games would be published as JSON Lines."""
-        return self._is_lines(KINDS["games"], path, name)
 
     def _is_lines(self, rules: Kind, path: Path, name: str) -> bool:
         """The content decides. The name only chooses who reads it, and the message if it is neither."""

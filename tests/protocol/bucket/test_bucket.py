@@ -42,7 +42,7 @@ from tests.protocol.bucket.bucket_worlds import (
 
 
 def receipt(world: World, index: int, record: Record) -> tuple[str, ...]:
-    return core(world, index).query.receipt(record.key, record).holders
+    return core(world, index).query.receipt(record).holders
 
 
 # --- uploading ------------------------------------------------------------------------------------

@@ -119,7 +119,7 @@ def test_publication_is_replicated_and_every_copy_confirmed() -> None:
     world.run(1.0)
     record = core(world, 0).machines.catalog.get(key)
     assert record is not None
-    holders = core(world, 0).query.receipt(key, record).holders
+    holders = core(world, 0).query.receipt(record).holders
     assert sorted(holders) == [world.nodes[1].name, world.nodes[2].name]
     assert len(told(world, 0, CopyConfirmed)) == 2
     (view,) = core(world, 2).query.artifacts()
@@ -214,7 +214,7 @@ def test_link_only_messages_are_rejected_by_datagram() -> None:
     entry = record.key.hash + (1).to_bytes(8, "big") + record.root
     for lie in (Holding(entry, b""), HoldingsList(True, True, entry), Interest(record.root, True)):
         core(world, 0).receive(lie, sender, Address("127.0.0.1", 9), world.nodes[0].clock())
-    assert core(world, 0).query.receipt(key, record).holders == ()
+    assert core(world, 0).query.receipt(record).holders == ()
     assert core(world, 0).counters["protocol_errors"] == 3
 
 

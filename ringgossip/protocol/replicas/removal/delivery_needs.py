@@ -62,7 +62,6 @@ class DeliveryNeeds:
     """Tracks the versions that delivery folders lack, and exempts the needed ones from `keep:`."""
 
     def __init__(self, context: Context, choice: Choice, growing: GrowingFiles) -> None:
-        self._name = context.name
         self._started_at = context.started_at
         self._clock = context.clock
         self._flags = context.flags

@@ -110,7 +110,6 @@ class Eviction:
         self._demand = context.demand
         self._flags = context.flags
         self._versions = context.versions
-        self._serving = context.serving
         self._placement = context.placement
         self._rng = context.rng
         self._pending: dict[bytes, _PendingEviction] = {}  # evictions that wait for pledges, by version entry

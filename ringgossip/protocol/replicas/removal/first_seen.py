@@ -23,7 +23,6 @@ class FirstSeenTimes:
     """The first-seen times of the versions that have no plausible publication time."""
 
     def __init__(self, context: Context) -> None:
-        self._name = context.name
         self._catalog = context.catalog
         self._rules = context.rules
         self._versions = context.versions
