@@ -96,16 +96,10 @@ class Outcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The result of `Catalog.admit`.
-
-    `reason` explains a refusal, `previous` is the record held before, and `displaced` is a record evicted by
-    the per-origin limit.
-    """
+    """The result of `Catalog.admit`. `reason` explains a refusal."""
 
     outcome: Outcome
     reason: str | None = None
-    previous: Record | None = None
-    displaced: Record | None = None
     crowded: bool = False  # Whether the origin has more artifacts than the catalog keeps per origin.
 
 
@@ -600,9 +594,9 @@ class Catalog:
         if new > old:
             self._proofs.pop(key_hash, None)
             self._replace(key_hash, held, record)
-            return Admission(Outcome.NEWER, previous=held)
+            return Admission(Outcome.NEWER)
         if new < old:
-            return Admission(Outcome.OLDER, previous=held)
+            return Admission(Outcome.OLDER)
         return self._compare(key_hash, held, record)
 
     def _precedence(self, record: Record) -> tuple[int, int]:
@@ -616,13 +610,13 @@ class Catalog:
         new_hash, held_hash = record.hash, held.hash
         proof = self._proofs.get(key_hash)
         if new_hash == held_hash or (proof is not None and proof.hash <= new_hash):
-            return Admission(Outcome.KNOWN, previous=held)
+            return Admission(Outcome.KNOWN)
         if new_hash < held_hash:
             self._proofs[key_hash] = held
             self._replace(key_hash, held, record)
         else:
             self._proofs[key_hash] = record
-        return Admission(Outcome.EQUIVOCATION, previous=held)
+        return Admission(Outcome.EQUIVOCATION)
 
     def _add(self, key_hash: bytes, record: Record) -> Admission:
         origin = record.origin
@@ -643,7 +637,7 @@ class Catalog:
             self._counts[origin] = count + 1
         self._link(key_hash, record)
         self._sets.changing(self.set_of(record)).insert(key_hash, record.hash)
-        return Admission(Outcome.NEW, displaced=displaced, crowded=displaced is not None)
+        return Admission(Outcome.NEW, crowded=displaced is not None)
 
     def _reindex(self, key_hash: bytes, old: Record | None, new: Record | None) -> None:
         """Put `new` in the place of `old` in every index. A record beyond its rights counts as none."""

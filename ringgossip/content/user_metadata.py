@@ -68,22 +68,16 @@ def describe(
     board_type: str | None = None,
     num_players: int | None = None,
     quality: float | None = None,
-    config_key: str | None = None,
     metadata: Mapping[str, Any] | None = None,
 ) -> dict[str, Value]:
     """Validate the author's metadata, or the conditions of a filter, and return them without None values.
 
-    `metadata` may have any keys, also those of the other arguments. A `config_key` implies a board and a
+    `metadata` may have any keys, also those of the other arguments. Its `config_key` implies a board and a
     number of players. Raises `UsageError`, also if two arguments contradict each other.
     """
     if not isinstance(metadata, Mapping | None):
         raise UsageError(f"metadata must be keys and values, not {metadata!r:.80}")
-    named = {
-        "board_type": board_type,
-        "num_players": num_players,
-        "quality": quality,
-        "config_key": config_key,
-    }
+    named = {"board_type": board_type, "num_players": num_players, "quality": quality}
     checked: dict[str, Value] = {}
     for given, entry in (*named.items(), *(metadata or {}).items()):
         if entry is None:

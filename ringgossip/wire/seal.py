@@ -58,10 +58,9 @@ _WINDOW_MASK = (1 << WINDOW) - 1
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A decrypted packet. `boot` is the nonce that the sender drew when it started."""
+    """A decrypted packet."""
 
     sender: PeerId
-    boot: bytes
     plaintext: bytes
     key_ended: bool = False  # it used a rotated-out key, so the sender missed a key rotation
 
@@ -156,7 +155,7 @@ class Opener:
             self._windows.move_to_end(who)
         window.note(counter)
         ended = not self._keys.opens(packet[1:_SENDER])
-        return Opened(PeerId(who[:PEER_ID_BYTES]), who[PEER_ID_BYTES:], plaintext, ended)
+        return Opened(PeerId(who[:PEER_ID_BYTES]), plaintext, ended)
 
 
 class _Window:

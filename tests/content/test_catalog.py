@@ -284,8 +284,7 @@ def test_admit_reports_each_outcome(catalog: Catalog, alice: Any, author: Callab
     first, third = alice.record(), alice.record(sequence=3)
     assert catalog.admit(first).outcome is Outcome.NEW
     assert catalog.admit(first).outcome is Outcome.KNOWN
-    newer = catalog.admit(third)
-    assert (newer.outcome, newer.previous) == (Outcome.NEWER, first)
+    assert catalog.admit(third).outcome is Outcome.NEWER
     assert catalog.admit(alice.record(sequence=2)).outcome is Outcome.OLDER
     unknown = catalog.admit(author("bob").record())
     assert unknown.outcome is Outcome.REFUSED
@@ -327,7 +326,7 @@ def test_beyond_its_limit_an_origin_keeps_the_smallest_key_hashes(author: Callab
     for record in reversed(records[3:]):
         admission = catalog.admit(record)
         assert admission.outcome is Outcome.NEW
-    assert admission.displaced == records[8]
+    assert admission.crowded
     assert catalog.latest("models", records[8].name) is None
     assert not catalog.room_for(records[0].key)
     assert catalog.room_for(records[3].key)

@@ -29,13 +29,13 @@ def test_an_author_may_say_nothing_or_everything() -> None:
     assert describe() == {}
     told = {"board_type": "hex8", "num_players": 2, "quality": 1.0}
     assert describe("hex8", 2, 1) == told
-    assert describe(quality=1, config_key="hex8_2p") == told
+    assert describe(quality=1, metadata={"config_key": "hex8_2p"}) == told
     assert config_key_of(told) == "hex8_2p"
 
 
 def test_a_config_key_must_not_contradict_the_rest() -> None:
     with pytest.raises(UsageError, match="contradicts"):
-        describe("square8", None, None, "hex8_2p")
+        describe("square8", metadata={"config_key": "hex8_2p"})
 
 
 @pytest.mark.parametrize("quality", [-0.1, 1.1, math.nan, math.inf, True, "1"])

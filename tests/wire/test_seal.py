@@ -39,7 +39,7 @@ def refused(door: Opener, packet: bytes) -> str:
 
 
 def test_packet_carries_sender_and_boot_nonce() -> None:
-    assert opener().open(sealer().seal(b"hello")) == Opened(ALICE, BOOT, b"hello")
+    assert opener().open(sealer().seal(b"hello")) == Opened(ALICE, b"hello")
 
 
 def test_full_datagram_fits_an_mtu_of_1280() -> None:
@@ -98,7 +98,7 @@ def test_new_boot_has_its_own_replay_window() -> None:
     door = opener()
     packet = sealer().seal(b"before")
     door.open(packet)
-    assert door.open(sealer(boot=b"new boot").seal(b"after")).boot == b"new boot"
+    assert door.open(sealer(boot=b"new boot").seal(b"after")).plaintext == b"after"
     assert "is a replay" in refused(door, packet)
 
 

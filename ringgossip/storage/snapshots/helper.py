@@ -120,7 +120,6 @@ class SnapshotTaken:
     rows: int = 0  # of the largest table, if there is no table of games
     count_note: str = ""  # Why games were not counted; empty if they were.
     check_note: str = "ok"  # or a warning for the user
-    journal_mode: str = ""  # Of a database: "wal" or "rollback".
     writer_stall: float = 0.0  # How long the source's writer was blocked from committing.
     configs: str = ""  # The games' boards and player counts.
     sample: bytes = b""  # A few of its games (`samples.py`).

@@ -243,7 +243,6 @@ def take_snapshot(
         "count_note": examiner.counts.note,
         "configs": examiner.counts.configs,
         "check_note": note,
-        "journal_mode": copied.journal_mode,
         "writer_stall": copied.writer_stall,
         "seconds": time.monotonic() - started - copied.waited,
         "source_signature": signature.hex(),

@@ -100,7 +100,6 @@ class RetryLater(Exception):
 class Copied:
     """How a copy was made; `writer_stall` is the seconds for which writers were blocked."""
 
-    journal_mode: str
     writer_stall: float
     gathered: bool = False  # Only the changed chunks were copied.
     waited: float = 0.0  # seconds spent waiting for a moment without writes
@@ -368,7 +367,6 @@ class _Copying:
         finally:
             journal.unlink(missing_ok=True)
         return Copied(
-            journal_mode="wal" if wal_mode else "rollback",
             writer_stall=min(locked_for, locking.yield_after or math.inf),
             gathered=method in (Method.CHANGED_PAGES, Method.ALL_CHUNKS),
             waited=self._waited,
@@ -391,7 +389,7 @@ class _Copying:
             recover(self._source, self._destination, None)
         finally:
             journal.unlink(missing_ok=True)
-        return Copied(journal_mode="rollback", writer_stall=0.0, waited=self._waited)
+        return Copied(writer_stall=0.0, waited=self._waited)
 
     def _prepare(self, method: Method) -> None:
         """Do the part of a method that comes before writers are locked out."""

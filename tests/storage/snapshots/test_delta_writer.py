@@ -247,7 +247,7 @@ def test_source_replaced_during_the_copy_is_copied_again(
             newer.rename(source)
 
     monkeypatch.setattr(snapshot_source, "copy_range", replaced_meanwhile)
-    assert copy_database(source, target, 1.0, 1.0).journal_mode == "rollback"
+    copy_database(source, target, 1.0, 1.0)
     assert target.read_bytes() == source.read_bytes()
 
 

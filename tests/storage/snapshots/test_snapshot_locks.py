@@ -147,7 +147,7 @@ def test_a_database_that_is_opened_for_every_game_is_copied_whole(
         try:
             for number in range(5):
                 taken = helper.snapshot(path, tmp_path / f"copy{number}", chunk_size=CHUNK)
-                assert (taken.journal_mode, taken.check_note) == ("wal", "ok")
+                assert taken.check_note == "ok"
         finally:
             stopped.set()
         games = sum(worker.result() for worker in playing)

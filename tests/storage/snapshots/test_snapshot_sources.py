@@ -109,7 +109,6 @@ def test_snapshot_after_a_killed_writer_has_its_last_commit(
     assert beside.stat().st_size > 1000
     taken = snapshot(helper, source)
     assert taken.games_total == 20
-    assert taken.journal_mode == ("wal" if journal_mode == "wal" else "rollback")
     assert snapshot(helper, source, "again").hashes == taken.hashes
     with sqlite3.connect(source.parents[1] / "copy") as database:
         uncommitted = database.execute("SELECT count(*) FROM game_moves WHERE move_json = 'uncommitted'")

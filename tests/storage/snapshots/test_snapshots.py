@@ -130,7 +130,7 @@ def test_snapshot_reports_journal_mode_counts_and_check_result(
     writer = start_writer(tmp_path / "games.db", log, "wal")
     stop(writer)
     taken = helper.snapshot(tmp_path / "games.db", tmp_path / "one", chunk_size=CHUNK)
-    assert (taken.journal_mode, taken.check_note, taken.count_note) == ("wal", "ok", "")
+    assert (taken.check_note, taken.count_note) == ("ok", "")
     assert taken.inspection().warnings == ()
     assert taken.inspection().facts == {
         "games_total": taken.games_total,
