@@ -501,8 +501,7 @@ def require_inodes(folder: Path, *, is_essential: bool, under_way: int) -> None:
 
 def remove(path: Path) -> None:
     """Delete a file if it exists."""
-    with contextlib.suppress(FileNotFoundError):
-        path.unlink()
+    path.unlink(missing_ok=True)
 
 
 # --- confining paths to a folder ------------------------------------------------------------------

@@ -57,16 +57,15 @@ def is_sole_opener(fd: int) -> bool:
 
 def has_opener(path: Path) -> bool | None:
     """Like `is_in_use`, for a file that we do not have open."""
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+    with contextlib.suppress(OSError), open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
         return is_in_use(fd)
     return None
 
 
 def has_writer(path: Path) -> bool | None:
     """Return whether a process has this file open for writing; None if that is unknown."""
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # It may belong to another user.
-        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+    # It may belong to another user.
+    with contextlib.suppress(OSError), open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
         if not has_leases(fd):
             return None
         if refuses_lease(fd, fcntl.F_RDLCK):
@@ -139,8 +138,7 @@ def is_zfs(fd: int) -> bool:
 
 def hides_open_files(folder: Path) -> bool:
     """Return whether a file that is deleted here while it is open may stay, under a name like `.nfs0001`."""
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        stack.callback(os.close, fd := os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    with contextlib.suppress(OSError), open_fd(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as fd:
         return _file_system(fd) in _NFS_AND_FUSE
     return False
 

@@ -41,10 +41,8 @@ def is_database_file(path: Path) -> bool:
     """Return whether `path` is a regular file that begins like a database, or has a database's journals."""
     if os.path.lexists(f"{path}-wal") and os.path.lexists(f"{path}-shm"):
         return True  # Closing a descriptor of it would drop the locks of a connection in this process.
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        if path.is_file():
-            stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-            return is_database(memoryview(os.read(fd, HEADER_BYTES)))
+    with contextlib.suppress(OSError):
+        return path.is_file() and is_database(memoryview(read_header(path)))
     return False
 
 
@@ -105,10 +103,7 @@ def headers_before_switch(start: memoryview) -> Iterator[bytes]:
 
 def read_header(path: Path) -> bytes:
     """Return the first bytes of a file; none if it cannot be read."""
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-        return os.read(fd, HEADER_BYTES)
-    return b""
+    return first_bytes(str(path), HEADER_BYTES)
 
 
 def is_in_wal_mode(header: bytes) -> bool:
