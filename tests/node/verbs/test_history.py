@@ -1,5 +1,6 @@
 """Whatever a folder replaces or deletes can be listed and brought back, within one budget."""
 
+import os
 from pathlib import Path
 from random import Random
 
@@ -8,6 +9,7 @@ import trio
 
 from ringgossip.protocol.replicas.history import limits, trash
 from tests.helpers.mirrors.mirror_run import REST, Run, files, full, on_peers, restart, write
+from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.quiet import until_quiet
 
 pytestmark = pytest.mark.slow
@@ -153,6 +155,18 @@ async def test_only_gc_with_force_frees_it(run):
     assert len(in_trash(run)) == 2
     await run.b.peer.gc(force=True)
     assert [path.name for path in run.b.data.glob("replicas/models/a/*")] == ["step-4"]
+
+
+@on_peers()
+async def test_previous_save_stays_whole_under_keep_while_the_next_arrives(run):
+    keep = [{"kind": "models", "newest": 2}]
+    await restart_player(run, keep=keep, bandwidth={"receive_bytes_per_second": "500 KB/s"})
+    for _ in range(3):
+        for name in ("model.bin", "optimizer.bin"):
+            (run.folder / name).write_bytes(os.urandom(3_000_000))
+            virtual_time.touch(run.folder / name)
+        await trio.sleep(60)
+    assert await history(run) == [("model.bin", 2), ("optimizer.bin", 2)]
 
 
 @on_peers()

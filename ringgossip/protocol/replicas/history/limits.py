@@ -73,23 +73,43 @@ def _limits_of_keep(
     """With `newest: 5` and three current checkpoints, the history may have two more."""
     reason = "`keep:` leaves no room for it"
     kinds = {save.sample.kind for save in saves}
+    rules = [rule for rule in context.rules.settings.keep if rule.kind in kinds]
+    if not rules:
+        return
+    after_arrival = _after_arrival(context)
 
     def counted(kind: str, files: Iterable[Record]) -> list[Record]:
         foreign = (file for file in files if file.kind == kind and file.origin != context.name)
-        return [file for file in foreign if not context.flags.is_pinned(file.key)]
+        unpinned = (file for file in foreign if not context.flags.is_pinned(file.key))
+        return list(filter(None, map(after_arrival, unpinned)))
 
     def weigh(kind: str, measure: Callable[[list[Record]], int], save: EndedSave) -> int:
         return measure(counted(kind, save.files))
 
-    for rule in context.rules.settings.keep:
-        if rule.kind not in kinds:
-            continue
+    for rule in rules:
         held = counted(rule.kind, others())
         for limit, measure in ((rule.newest, _checkpoints), (rule.bytes, _bytes)):
             if limit is not None:
                 yield SizeLimit(reason, max(0, limit - measure(held)), partial(weigh, rule.kind, measure))
         if rule.seconds is not None:
             yield AgeLimit(reason, partial(_was_published_by, rule.kind, wall - rule.seconds))
+
+
+def _after_arrival(context: Context) -> Callable[[Record], Record | None]:
+    """Return what each file counts as once the saves that have half arrived are whole; None for nothing.
+
+    The new `model.pt` is here, and `optimizer.pt` is still the old one. That is one current checkpoint, not
+    two. And the undo copy of `optimizer.pt` is about to give way to that old one.
+    """
+    arrived = {checkpoint_of(file) for file in context.versions.all_visible() if file.attrs.partners}
+
+    def project(file: Record) -> Record | None:
+        coming = context.transfer.wanted(file.key)
+        if coming is None or checkpoint_of(coming) not in arrived or not context.inventory.holds(file):
+            return file
+        return coming if file == context.versions.visible(file.key) else None
+
+    return project
 
 
 def _checkpoints(files: list[Record]) -> int:
