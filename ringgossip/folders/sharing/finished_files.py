@@ -6,7 +6,8 @@ writing, and a scan has found it settled or renamed into place. Where the peer c
 decides alone. A finished file is served in place.
 
 Text, SQLite and TensorBoard events are of use while they grow, so they travel as snapshots meanwhile. Once
-such a file is finished, it gets one more version, which frees the snapshot.
+such a file is finished, it gets one more version, which frees the snapshot. A file that its program closes
+and changes every few seconds would never settle, so it gets a snapshot once a minute.
 """
 
 import re
@@ -35,12 +36,15 @@ class FileFacts(NamedTuple):
     # It is the file of the last version, and has just been extended. Its program may reopen it for each line,
     # and a snapshot costs only the new bytes.
     has_just_grown: bool
+    is_restless: bool = False  # see `Reading`
 
 
 def choose_method(file: FileFacts) -> Method:
     """Return how to read a shared file under a name of the user's own."""
-    if file.is_open or not file.is_settled:
+    if file.is_open:
         return Method.SNAPSHOT if file.is_log else Method.WAIT
+    if not file.is_settled:
+        return Method.SNAPSHOT if file.is_log or file.is_restless else Method.WAIT
     if file.is_log and file.has_just_grown:
         return Method.SNAPSHOT
     return Method.IN_PLACE

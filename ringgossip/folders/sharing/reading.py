@@ -30,6 +30,7 @@ class Reading(NamedTuple):
     link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.
     in_batch: bool = False  # The caller syncs the snapshots of several growing files to disk together.
     finished_only: bool = False  # Only a log is sent before it is finished: see `finished_files.py`.
+    is_restless: bool = False  # It has not settled for a minute, and has changed since it was found closed.
     excluded: InnerExclusions = NOTHING_EXCLUDED  # of a folder
 
 

@@ -583,8 +583,10 @@ class Settling:
         if not self._is_due(name, seen, now, is_finished):
             return None
         pacer = self.pacers.get(name)
+        has_changed_again = seen.since > seen.tried_at and not seen.awaits_writer
         return Reading(
             guarded=self._is_guarded(seen, now),
+            is_restless=has_changed_again and not self._is_guarded(seen, now),
             finished=(state.size, state.mtime) if is_finished else None,
             thorough=is_done or self._drain_needs_full_hash(seen),
             may_pass=pacer is None or is_done or self._is_wanted_by_drain(seen) or pacer.may_pass(now),

@@ -58,8 +58,10 @@ class NamedFileReader:
         fd, found = open_source(path, inside)
         handle = Handle(fd)
         try:
+            is_open = has_writer(path)  # None if this disk does not show writers
             facts = FileFacts(
-                is_open=bool(has_writer(path)),
+                is_open=bool(is_open),
+                is_restless=reading.is_restless and is_open is False,
                 is_settled=reading.finished == (found.size, found.mtime),
                 is_log=is_database or _is_log(path, fd, found.size),
                 has_just_grown=not reading.thorough and _has_grown(found, last, is_database=is_database),

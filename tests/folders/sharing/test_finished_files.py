@@ -13,6 +13,8 @@ FINISHED = FileFacts(is_open=False, is_settled=True, is_log=False, has_just_grow
         ({}, Method.IN_PLACE),
         ({"is_open": True}, Method.WAIT),
         ({"is_settled": False}, Method.WAIT),
+        ({"is_settled": False, "is_restless": True}, Method.SNAPSHOT),
+        ({"is_open": True, "is_restless": True}, Method.WAIT),
         ({"has_just_grown": True}, Method.IN_PLACE),
         ({"is_log": True}, Method.IN_PLACE),
         ({"is_log": True, "is_open": True}, Method.SNAPSHOT),

@@ -1,5 +1,6 @@
 """Under a name of the user's own, only finished files are sent, and the author keeps no copy of them."""
 
+import gzip
 import os
 import sqlite3
 from contextlib import closing
@@ -8,6 +9,7 @@ import pytest
 import trio
 
 from tests.helpers.mirrors.mirror_run import Run, on_peers, write
+from tests.helpers.virtual import virtual_time
 
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
 
@@ -38,6 +40,21 @@ async def keep_a_file_open(run: Run) -> None:
 
 test_open_file_waits_for_its_writer_and_delays_no_other = shared(keep_a_file_open)
 test_open_file_of_a_mirror_too = mirrored(keep_a_file_open)
+
+
+@shared
+async def test_file_that_is_closed_and_changed_again_and_again_arrives(run: Run) -> None:
+    run.folder.mkdir(exist_ok=True)
+    path = run.folder / "rollouts.jsonl.gz"
+    for line in range(45):
+        with gzip.open(path, "at") as file:
+            print(line, file=file)
+        virtual_time.touch(path)
+        await trio.sleep(2)
+        assert line > 25 or delivered(run, path.name) is None
+    assert gzip.decompress(delivered(run, path.name)).startswith(b"0\n1\n")
+    await trio.sleep(700)
+    assert delivered(run, path.name) == path.read_bytes() and not copies(run)
 
 
 @shared
