@@ -12,6 +12,7 @@ from ringgossip.simulation.oracle.keepers import Keepers
 from ringgossip.simulation.oracle.ledger import Cause, Machine, is_safe, matching, series_of
 from ringgossip.simulation.oracle.safety import BUCKET, UNCOVERED, Oracle, Violation, label
 
+_COMPANION_BYTES = 1024  # A story's pointers and configs are this small, and count as no checkpoints.
 _STORING_SECONDS = 40.0  # without faults, a node stores in the bucket what it knows within this time
 
 
@@ -216,7 +217,8 @@ class Outcome:
                 yield Violation("latest_counts", "an offloaded version came back to its author", what)
             if (here.name, key) in oracle.pins:
                 continue
-            if key.origin != here.name and not self._may_be_leased(here, key):
+            is_companion = key.kind == "models" and held[-1].size <= _COMPANION_BYTES
+            if key.origin != here.name and not is_companion and not self._may_be_leased(here, key):
                 attrs = held[-1].attrs
                 unit = (key.origin, attrs.published_at) if key.kind == "models" and attrs.partners else key
                 counted.setdefault(key.kind, set()).add(unit)
