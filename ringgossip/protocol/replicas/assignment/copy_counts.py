@@ -112,6 +112,8 @@ class CopyCounts:
 
     def wanted(self, record: Record, older: Older | None = None) -> int:
         """Return the target number of copies in other failure domains."""
+        if self._rules.catalog.successions.is_continued(record):
+            return 0  # The copies of its heir have these games.
         our_name = self._rules.myself().name
         copies = self._rules.copies_for(record, is_own=record.origin == our_name and older is None)
         if older is not None:

@@ -216,7 +216,7 @@ class LocalDemand:
 
     def rank(self, record: Record, lane: SizeClass | None = None) -> int:
         """Return a version's rank in the download queue; lower goes first."""
-        is_backup = self._is_unhurried_backup(record)
+        is_backup = self.is_unhurried_backup(record)
         priority = self.priority_of(record)
         return rank_of(
             record.kind, priority, is_backup=is_backup, lane=lane or self.lane(record), size=record.size
@@ -224,7 +224,7 @@ class LocalDemand:
 
     def priority_of(self, record: Record) -> str:
         """Return the priority to send with our requests for this version."""
-        if self._is_unhurried_backup(record):
+        if self.is_unhurried_backup(record):
             return "background"
         return self._requested_priority(record)
 
@@ -234,7 +234,7 @@ class LocalDemand:
             return "normal"
         return request.priority
 
-    def _is_unhurried_backup(self, record: Record) -> bool:
+    def is_unhurried_backup(self, record: Record) -> bool:
         """Return whether a download is of a backup copy, and no drain waits for it; or of a preview."""
         if record.is_preview:
             return True

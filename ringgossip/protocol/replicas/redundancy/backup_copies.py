@@ -9,6 +9,7 @@ The machine's own work comes first:
 - A backup copy is taken only if the disk stays within the limits of `disk:` afterwards (`ask_for_room`).
 - When the disk passes those limits, or a wanted file does not fit, backup copies are removed (`_make_room`).
 - A node that has just started first learns which copies exist already (`may_volunteer`).
+- A file of games that a later one continues needs no further copy (`_is_continued_or_may_be`).
 - When this node is no longer chosen, as after another holder's return, its copy is surplus. The copy is
   removed, or its first download is cancelled and deleted (`_reconsider_copy`).
 
@@ -22,6 +23,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import bytes_text, count_text
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.successions import file_id, is_written_after
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
@@ -41,6 +43,11 @@ _MAX_COOLDOWNS: Final = 10_000
 # avoid a loop, we do not remove it as a surplus again for this many seconds. That covers the later versions
 # of a growing file, but not the next save of a model.
 _COOLDOWN: Final = 86400.0
+
+# A node that has just started may have a file that continues another node's. These are estimates:
+_WORTH_WAITING: Final = 64 << 20  # bytes; a smaller needless copy costs less than the delay
+_PUBLISHING_RATE: Final = 20e6  # bytes per second at which it publishes that file
+_DECIDING_RATE: Final = 2e6  # and at which a holder gets it, and compares the two
 
 # Groups of claims.
 _KEPT_AS_OLDER_VERSION: Final = Claim.LAST_VERSIONS | Claim.PREDECESSOR
@@ -76,6 +83,8 @@ class BackupCopies:
         self._check_at = NEVER
         self._removed_as_surplus: dict[ArtifactKey, _SurplusRemoval] = {}
         self._stuck: list[Record] = []  # The disk needs their room, but they have too few other holders.
+        self._postponed: dict[Record, None] = {}  # files of games that ours may continue
+        self._reviewed_at = context.started_at  # when those were last judged again
 
     # --- taking a copy ----------------------------------------------------------------------------
 
@@ -117,6 +126,8 @@ class BackupCopies:
         extra_bytes = self._extra_bytes(record)
         if extra_bytes == 0 or self._versions.is_leased(record):
             return YES
+        if self._is_continued_or_may_be(record):
+            return Refusal("not_wanted", "a later file has these games, or is yet to be compared with them")
         if self._rules.fits(record.kind, self._reserved_bytes(except_for=record.key) + extra_bytes):
             return YES
         smallest = self._smallest_refused.get(record.kind)
@@ -125,6 +136,28 @@ class BackupCopies:
         size = bytes_text(record.size)
         reason = f"a backup copy of {size} would leave {self._context.name} too little disk space"
         return Refusal("disk", reason)
+
+    def _is_continued_or_may_be(self, record: Record) -> bool:
+        """Return whether to do without a copy of games, unless a drain or an urgent repair asks for it.
+
+        A player loses its data folder, and joins under a new name. It is chosen to hold its own database of
+        10 GB, long before a holder has found all those games in its new file (`content/successions.py`).
+        """
+        context, successions = self._context, self._context.catalog.successions
+        if record.kind != "games" or not self._demand.is_unhurried_backup(record):
+            return False
+        if successions.about(record.name, file_id(record)) is not None:
+            return successions.is_continued(record)
+        if record.size < _WORTH_WAITING or self._versions.visible(record.key) is not None:
+            return False
+        if is_written_after(record, int(context.clock.wall(context.started_at) * 1000)):
+            return False
+        has_namesake = context.catalog.get(ArtifactKey(record.kind, context.name, record.name)) is not None
+        seconds = record.size / (_DECIDING_RATE if has_namesake else _PUBLISHING_RATE)
+        if self._reviewed_at >= context.started_at + min(seconds, self._rules.settings.repair_after_seconds):
+            return False
+        self._postponed[record] = None
+        return True
 
     def is_needless(self, record: Record) -> bool:
         """Return whether this would be a backup copy for which we are not chosen, and enough others exist.
@@ -362,6 +395,10 @@ class BackupCopies:
         """End the first wait for the others' holdings, and check the artifacts whose holders changed."""
         if now >= self._learn_at:
             self._end_learning_if_done(now)
+        if now >= self._review_at:
+            self._reviewed_at = now
+            while self._postponed:
+                self._rules.rescan_artifact(self._postponed.popitem()[0], now)
         if now < self._check_at:
             return []
         out: Out = []
@@ -387,6 +424,10 @@ class BackupCopies:
         else:
             self._learn_at = now + _LEARNING_POLL
 
+    @property
+    def _review_at(self) -> float:
+        return self._reviewed_at + _CHECK_DELAY if self._postponed else NEVER
+
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min(self._learn_at, self._check_at)
+        return min(self._learn_at, self._check_at, self._review_at)
