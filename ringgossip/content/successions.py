@@ -103,8 +103,8 @@ def sequence_of(record: Record) -> int:
     return decision.sequence if decision else record.sequence
 
 
-def decide(earlier: Record, heir: Record, *, shares_games: bool, attempt: int) -> Decision:
-    """Return the decision about two files that were compared."""
+def decide(earlier: Record, heir: Record, *, heir_since: int, shares_games: bool, attempt: int) -> Decision:
+    """Return the decision about two files that were compared. See `Successions.heir_since`."""
     relation = Relation.UNRELATED
     if shares_games:
         relation = Relation.CONTINUES if heir.name == source_name(earlier.name) else Relation.RENAMED
@@ -116,7 +116,7 @@ def decide(earlier: Record, heir: Record, *, shares_games: bool, attempt: int) -
         before.began_at + 1 if before else earlier.attrs.began_at,
         sequence_of(earlier),
         file_id(heir),
-        heir.attrs.began_at,
+        heir_since,
         heir.key.hash.hex(),
         attempt,
     )
@@ -229,6 +229,25 @@ class Successions:
         found = self.about(record.name, file_id(record))
         return found is not None and not _has_played_on(record, found[1])
 
+    def is_continued(self, record: Record) -> bool:
+        """Return whether a holder has found all games of a version in its heir."""
+        found = self.about(record.name, file_id(record)) if self.by_name else None
+        return found is not None and found[0].withdrawn and sequence_of(record) <= found[1].sequence
+
+    def has_returned(self, record: Record) -> bool:
+        """Return whether a version's author has played on after another file had taken its place."""
+        found = self.about(record.name, file_id(record)) if self.by_name else None
+        return found is not None and _has_played_on(record, found[1])
+
+    def heir_since(self, record: Record) -> int:
+        """Return the time before which the files must have ended that a version may continue.
+
+        Node A loses its data folder, goes on as B, and is restored to a snapshot of A. Its file is older than
+        that of B, but follows it from the restart on.
+        """
+        attrs = record.attrs
+        return max(attrs.began_at, attrs.resumed_at) if self.has_returned(record) else attrs.began_at
+
     def _has_source_returned(self, remainder: Record) -> bool:
         if (decision := decision_in(remainder)) is None:
             return False
@@ -253,6 +272,7 @@ def _lay_out(ranked: Iterable[Record]) -> _Layout:
         if decision := decision_in(record):
             layout.winners[decision.file] = record, decision
     folders = layout.folders
+    on_return = {}  # for the files that have handed their folders down, unless one is handed back
     decisions = (decision for _, decision in layout.winners.values())
     for decision in sorted(decisions, key=lambda decision: (decision.began_at, decision.file)):
         origin = decision.origin
@@ -264,6 +284,6 @@ def _lay_out(ranked: Iterable[Record]) -> _Layout:
         else:
             folders[decision.remainder] = folder_apart(origin, decision.remainder)
         if decision.relation is Relation.CONTINUES and decision.heir not in folders:
-            folders[decision.heir] = folder
-            folders[decision.file] = folder_apart(origin, digest(decision.file))  # in case it returns
-    return layout
+            folders[decision.heir] = folders.pop(decision.file)
+            on_return[decision.file] = folder_apart(origin, digest(decision.file))
+    return layout._replace(folders=on_return | folders)

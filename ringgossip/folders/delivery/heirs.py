@@ -7,6 +7,8 @@ from ringgossip._base.remainder_names import source_name
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, file_id, is_written_after, sequence_of
+from ringgossip.identity import PeerId
+from ringgossip.identity.authority import EARLIER
 from ringgossip.protocol.peer.queries import Queries
 
 # A container is killed, and joins again at once. For this many seconds no member may suspect its old node.
@@ -28,14 +30,19 @@ def is_gone(query: Queries, node: str) -> bool:
     return node != query.name and (member is None or not member.is_live)
 
 
+def are_by_token(query: Queries, *signers: PeerId) -> bool:
+    """Return whether these nodes have joined with tokens, so that a new data folder gives them a new name."""
+    certificates = map(query.certificate, signers)
+    return all(certificate is not None and certificate.grant is not None for certificate in certificates)
+
+
 def may_be_gone(query: Queries, earlier: Record, later: Record, now: float) -> bool:
     """Return whether the author of `earlier` may have just come back under a new name, that of `later`."""
     if query.is_suspected(earlier.signer):
         return True
-    began_at = later.attrs.began_at or later.attrs.published_at
-    signers = map(query.certificate, (earlier.signer, later.signer))
-    are_by_token = all(signer is not None and signer.grant is not None for signer in signers)
-    return are_by_token and abs(query.wall(now) - began_at / 1000) < _DETECTION_SECONDS
+    began_at = query.successions.heir_since(later) or later.attrs.published_at
+    is_recent = abs(query.wall(now) - began_at / 1000) < _DETECTION_SECONDS
+    return is_recent and are_by_token(query, earlier.signer, later.signer)
 
 
 def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
@@ -57,22 +64,33 @@ def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
     return pairs
 
 
-def may_continue(earlier: Record, heir: Record) -> bool:
-    """Return whether a file of another artifact has begun late enough to be the heir of `earlier`."""
+def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
+    """Return whether a file of another artifact may be the heir of `earlier`, once that author is gone."""
     if heir.key == earlier.key or heir.is_jsonl != earlier.is_jsonl or decision_in(heir) is not None:
         return False
+    since = query.successions.heir_since(heir)
     if decision := decision_in(earlier):
-        return heir.attrs.began_at >= decision.heir_began_at
-    began_at = heir.attrs.began_at
-    return began_at > earlier.attrs.began_at and not is_written_after(earlier, began_at + _CLOCK_DOUBT)
-
-
-def may_be_renamed(query: Queries, earlier: Record, heir: Record) -> bool:
-    """Like `may_continue`, for another name. A trainer's merged database is no heir of its sources."""
-    if heir.store == earlier.store and decision_in(earlier) is None:
+        return since >= decision.heir_began_at and _may_have_played(query, earlier, heir)
+    if heir.store == earlier.store:
         return False  # One data folder has published both, so no file was lost.
-    are_workers = query.is_by_worker(earlier) and query.is_by_worker(heir)
-    return (are_workers or heir.origin == author_of(earlier)) and may_continue(earlier, heir)
+    is_later = since > earlier.attrs.began_at and not is_written_after(earlier, since + _CLOCK_DOUBT)
+    return is_later and _may_have_played(query, earlier, heir)
+
+
+def _may_have_played(query: Queries, earlier: Record, heir: Record) -> bool:
+    """Return whether the author of `heir` may have taken the place of the node that played `earlier`.
+
+    A trainer has such games too, in a database that it has merged or in a copy that it has changed.
+    """
+    if heir.origin == author_of(earlier) or (query.is_by_worker(earlier) and query.is_by_worker(heir)):
+        return True
+    if heir.name != source_name(earlier.name) or (certificate := query.certificate(heir.signer)) is None:
+        return False
+    if certificate.grant is not None or decision_in(earlier) is not None:
+        return True  # Neither tells when the node came, or when the games were played.
+    enrolled_at = (certificate.not_before + EARLIER) * 1000
+    was_there_before = is_written_after(earlier, int(enrolled_at) + _CLOCK_DOUBT)
+    return not was_there_before or query.successions.folder_of(earlier) == heir.origin
 
 
 def needs_decision(query: Queries, earlier: Record, heir: Record, now: float) -> bool:
@@ -81,7 +99,8 @@ def needs_decision(query: Queries, earlier: Record, heir: Record, now: float) ->
         return False
     if query.source_state(earlier) or query.successions.is_outranked(earlier):
         return False
-    if (found := query.successions.about(earlier.name, file_id(earlier))) is None:
+    found = query.successions.about(earlier.name, file_id(earlier))
+    if found is None or query.successions.has_returned(earlier):
         return True
     record, decision = found
     if decision.heir != file_id(heir):

@@ -64,7 +64,7 @@ class Shares:
         self.dropped = DroppedFolders(engine)
         self.started = trio.Event()  # until then, `folders` is empty
         self._names: dict[ShareFolder, SharedNames] = {}
-        self._entries: dict[ShareFolder, Settling] = {}
+        self._entries: dict[ShareFolder, Settling] = deliveries.shared_entries
         self._folders: dict[ShareFolder, SharedFolder] = {}
         self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
         self._renames: dict[str, RenamedGames] = {}  # by kind

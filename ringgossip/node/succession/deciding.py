@@ -93,7 +93,9 @@ class Decider:
 
     async def _sign(self, earlier: Record, heir: Record, lacks: Lacks, file: Path, attempt: int) -> None:
         engine = self._engine
-        decision = decide(earlier, heir, shares_games=lacks is not Lacks.ALL, attempt=attempt)
+        since = self._query.successions.heir_since(heir)
+        shares_games = lacks is not Lacks.ALL
+        decision = decide(earlier, heir, heir_since=since, shares_games=shares_games, attempt=attempt)
         name = name_of_decision(earlier, decision.text)
         if lacks is Lacks.NONE:
             await self._publisher.state(earlier.kind, name, {DECISION: decision.text})

@@ -2,9 +2,11 @@
 
 It gets those that it would share, except any that its programs would then find twice: one that is in a
 shared folder and is about to be published again, and one that was merged from games that are delivered here.
+A token node has another name after such a loss, so another node's file may be an earlier one of ours too.
 """
 
 import heapq
+import math
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -16,16 +18,20 @@ import trio
 
 from ringgossip._base.passes import rest_after
 from ringgossip._base.remainder_names import source_name
+from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.successions import author_of, decision_in
-from ringgossip.folders.delivery.heirs import has_games
+from ringgossip.content.successions import author_of, decision_in, is_written_after
+from ringgossip.folders.delivery.heirs import are_by_token, has_games, is_gone
 from ringgossip.folders.delivery.replaced import Verdict
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.node.succession.overlaps import UNREADABLE, Samples
 
 _MAX_WAIT: Final = 120.0  # seconds for the downloads of the other nodes' files. Growing files never end them.
 _POLL: Final = 0.5
+_PUBLISHING: Final = 30.0  # seconds to publish a file that we have found, and the time to read it at:
+_BYTES_PER_SECOND: Final = 10e6
 _MAX_SOURCES: Final = 2000  # the largest files of other nodes, whose samples are compared
 _MAX_SEARCHED: Final = 20  # the largest files on both sides, which are also searched for each other's samples
 
@@ -45,6 +51,26 @@ class OwnFiles:
         self._verdicts: dict[Record, Verdict] = {}
         self._asked: dict[Record, None] = {}
         self._wake = trio.Event()
+        self._started_at = trio.current_time()
+        self.shared: dict[ShareFolder, Settling] = {}  # `Shares` adds each entry as it starts.
+
+    def may_have_unpublished_heir(self, record: Record) -> bool:
+        """Return whether a shared file that we have yet to publish may continue another node's file."""
+        query = self._query
+        if trio.current_time() > self._started_at + _PUBLISHING + record.size / _BYTES_PER_SECOND:
+            return False
+        if record.origin == query.name or is_written_after(record, int(query.wall(self._started_at) * 1000)):
+            return False
+        if not (is_gone(query, record.origin) or are_by_token(query, record.signer, self._engine.core.me)):
+            return False
+        scanned = (share for share in self._shares_of(record) if not (share.outbox or share.commits))
+        return any(self._is_unpublished(share, record.name) for share in scanned)
+
+    def _is_unpublished(self, share: ShareFolder, name: str) -> bool:
+        settling = self.shared.get(share)
+        if settling is None or settling.scanned_at == -math.inf:
+            return True
+        return name in settling.seen and settling.seen[name].done is None
 
     def verdict(self, record: Record) -> Verdict:
         """Return whether to deliver a version. After `WAIT`, its artifact is marked once that is known."""
@@ -57,10 +83,12 @@ class OwnFiles:
             self._wake.set()
         return self._verdicts.get(record, Verdict.WAIT)
 
-    def _shared_paths(self, record: Record) -> list[Path]:
-        name = source_name(record.name)
+    def _shares_of(self, record: Record) -> list[ShareFolder]:
         shares = (share for share in self._engine.config.share if share.kind == record.kind)
-        return [share.folder / name for share in shares if selection_of(share).selects(name)]
+        return [share for share in shares if selection_of(share).selects(source_name(record.name))]
+
+    def _shared_paths(self, record: Record) -> list[Path]:
+        return [share.folder / source_name(record.name) for share in self._shares_of(record)]
 
     async def run(self) -> None:
         """Judge until cancelled."""

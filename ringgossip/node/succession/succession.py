@@ -27,7 +27,6 @@ from ringgossip.folders.delivery.heirs import (
     is_gone,
     left_behind,
     may_be_gone,
-    may_be_renamed,
     may_continue,
     needs_decision,
 )
@@ -81,7 +80,7 @@ class Succession:
         self._mark = mark
         self._decider = Decider(engine, publisher)
         self._samples = Samples(engine)
-        self._own_files = OwnFiles(engine, self._samples, mark)
+        self.own_files = OwnFiles(engine, self._samples, mark)
         self._pairs: dict[Record, _Pair] = {}  # by their earlier versions, which we retain
         self._renamed: dict[Record, list[ArtifactKey]] = {}  # possible heirs of other names
         self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
@@ -105,11 +104,13 @@ class Succession:
             self._held_back[record.key] = record
             self._wake.set()
         elif author_of(record) == self._query.name:
-            return self._own_files.verdict(record)
+            return self.own_files.verdict(record)
         return verdict
 
     def _verdict(self, record: Record) -> Verdict:
         if record.attrs.began_at and self._may_lack_decisions():
+            return Verdict.WAIT
+        if self.own_files.may_have_unpublished_heir(record):
             return Verdict.WAIT
         if self._needs_lookup(record) or any(map(self._is_unexamined, self._candidates_with(record))):
             self._dirty[source_name(record.name)] = None
@@ -197,7 +198,7 @@ class Succession:
     def _may_be_heir(self, earlier: Record, heir: Record) -> bool:
         """For the files of two artifacts."""
         query, now = self._query, trio.current_time()
-        if not may_continue(earlier, heir) or not needs_decision(query, earlier, heir, now):
+        if not may_continue(query, earlier, heir) or not needs_decision(query, earlier, heir, now):
             return False
         return self._is_orphan(earlier) or may_be_gone(query, earlier, heir, now)
 
@@ -290,6 +291,8 @@ class Succession:
         pair.heir = heir
         pair.overlaps = overlaps
         pair.is_certain = earlier.key == heir.key or self._is_orphan(earlier)
+        if pair.is_certain and earlier.key != heir.key:
+            self._engine.store.give_up_spares(earlier.key)  # Its heir needs that room, and it stands still.
 
     def _forget(self, earlier: Record) -> None:
         if (pair := self._pairs.pop(earlier, None)) is not None:
@@ -353,7 +356,7 @@ class Succession:
         for earlier in orphans if by_mark else ():
             alike = (heir for mark in await self._samples.marks(earlier) for heir in by_mark.get(mark, ()))
             others = [heir for heir in dict.fromkeys(alike) if heir.name != source_name(earlier.name)]
-            if keys := [heir.key for heir in others if may_be_renamed(query, earlier, heir)]:
+            if keys := [heir.key for heir in others if may_continue(query, earlier, heir)]:
                 found[earlier] = keys
         return found
 
@@ -448,7 +451,7 @@ class Succession:
     async def run(self) -> None:
         """Examine and decide until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._own_files.run)
+            nursery.start_soon(self.own_files.run)
             nursery.start_soon(self._scan_regularly)
             is_deciding = False
 

@@ -12,9 +12,11 @@ import trio
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
+from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.succession.deciding import Decider
 from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.download.lifecycle import Lifecycle
+from ringgossip.protocol.replicas.redundancy import backup_copies
 from tests.helpers.old_formats import as_format_2
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, games_in, play
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose, replace_player
@@ -309,6 +311,58 @@ def test_token_trainer_that_keeps_its_files_finds_their_games_once(tmp_path, is_
     story(tmp_path)
 
 
+@on(a=FIRST, b=JOINED | {"deliver": [GAMES]})
+async def test_token_trainer_gets_no_earlier_file_of_its_own_before_it_has_published_the_heir(start, a, b):
+    publish = Shares._publish
+
+    async def publish_slowly(*arguments, **keys):
+        await trio.sleep(8)
+        return await publish(*arguments, **keys)
+
+    play(b, "s.db", *OLD)
+    await finds(a, *OLD)
+    await lose(b, keeps_files=True)
+    play(b, "s.db", "new")
+    with patch.object(Shares, "_publish", publish_slowly):
+        await start(b)
+        for _ in range(80):
+            await trio.sleep(0.5)
+            assert files(b) == ["s.db"]
+    await finds(a, *OLD, "new")
+
+
+@pytest.mark.parametrize("keeps_files", [True, pytest.param(False, marks=pytest.mark.release)])
+def test_new_token_node_backs_up_a_large_earlier_file_only_if_it_does_not_continue_it(tmp_path, keeps_files):
+    @on(a=FIRST, b=JOINED)
+    async def story(start, a, b):
+        play(b, "s.db", *OLD)
+        await finds(a, *OLD)
+        await lose(b, keeps_files=keeps_files)
+        play(b, "s.db", "new")
+        # Its 8 KB then take as long as 1 GB.
+        with patch.multiple(backup_copies, _WORTH_WAITING=0, _PUBLISHING_RATE=500, _DECIDING_RATE=100):
+            await start(b)
+            await trio.sleep(200)
+        assert bool(list(b.data.glob("replicas/games/*/s.db"))) != keeps_files
+        if keeps_files:
+            query = a.peer._engine.core.query
+            assert not query.under_replicated(trio.current_time())
+
+    story(tmp_path)
+
+
+@on(a=READER, b=PLAIN_PLAYER, c=PLAIN_PLAYER)
+async def test_changed_copy_on_an_older_member_is_no_heir_of_a_stopped_players_file(start, a, b, c):
+    await trio.sleep(15)
+    play(b, "s.db", *OLD)
+    await finds(a, *OLD)
+    await b.stop(cleanly=True)
+    await trio.sleep(10)
+    play(c, "s.db", *OLD[:20], "changed")
+    await trio.sleep(40)
+    assert files(a) == ["b/s.db", "c/s.db"] and not remainders(a)
+
+
 @on(a=FIRST, b=JOINED)
 async def test_new_token_node_with_other_games_keeps_its_own_folder(start, a, b):
     await replace_player(start, b, a, "s.db")
@@ -400,6 +454,35 @@ def test_player_that_is_restored_twice_from_one_snapshot_doubles_no_game(tmp_pat
         await start(a)
         await finds(a, *OLD, "first", "second", *new)
         assert games_in(a.work / "games/b/s.jsonl") == [*OLD, *new]
+
+    story(tmp_path)
+
+
+@each_format
+def test_token_player_that_goes_back_to_before_its_lost_data_folder_doubles_no_game(tmp_path, name):
+    @on(a=FIRST, b=JOINED)
+    async def story(start, a, b):
+        play(b, name, *OLD)
+        await finds(a, *OLD)
+        [path] = files(a)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await lose(b, keeps_files=True)
+        play(b, name, "second")
+        await start(b)
+        await finds(a, *OLD, "second")
+        await restore(b)
+        play(b, name, "third")
+        await start(b)
+        for _ in range(120):
+            await trio.sleep(0.25)
+            assert games(a)[OLD[0]] == 1
+        await finds(a, *OLD, "second", "third")
+        await lose(b, keeps_files=True)
+        play(b, name, "fourth")
+        await start(b)
+        await finds(a, *OLD, "second", "third", "fourth")
+        assert games_in(a.work / "games" / path) == [*OLD, "third", "fourth"]
 
     story(tmp_path)
 
