@@ -271,7 +271,7 @@ class Ownership:
         return self.has(path, signature, rejected)
 
     def was_replaced(self, path: str, version: Record) -> bool:
-        """Return whether `path` has had a later version than this one.
+        """Return whether `path` has had a later version than this one, with other content.
 
         A user's file that has this version's content is then not the file that was published. The user has
         gone back to that model, which is a new save, and needs the time to be published.
@@ -279,7 +279,8 @@ class Ownership:
         entry = self._ledger.entries.get(path)
         if entry is None or not entry.sequence or version.stamp == LEFTOVER_STAMP:
             return False  # A leftover ranks below the versions that were there before it.
-        return is_older(version, entry)
+        # Two trainers may have promoted the same bytes at once. Only one of those versions counts.
+        return is_older(version, entry) and entry.root != version.root.hex()
 
     def require_own_parents(self, path: str) -> list[str]:
         """Raise `Blocked` unless all between the folder and `path` are plain folders; return missing ones."""

@@ -164,6 +164,19 @@ async def test_copy_survives_chmod_and_restart_and_gives_way_at_once(start, a, b
     assert listed(a) == ["a/model.pth"] and backups(b) == [OLD]
 
 
+@on(a=TRAINER, b=TRAINER, c=TRAINER)
+async def test_model_that_two_trainers_promote_together_gives_way_at_once_on_both(start, a, b, c):
+    for trainer in b, c:
+        write(trainer, OLD)
+    await trio.sleep(20)
+    for trainer in b, c:  # One may have taken its file for a copy.
+        await trainer.peer.publish("models", path_of(trainer))
+    await trio.sleep(20)
+    assert listed(a) == ["b/model.pth", "c/model.pth"]
+    with trio.fail_after(15):
+        await promote(a, b, c)
+
+
 @on(a=TRAINER, b={"share": [DEDUPE]}, p=READER)
 async def test_save_of_an_equal_model_counts(start, a, b, p):
     await find_at_start(start, a, b)
