@@ -226,9 +226,6 @@ class _Drawing:
                 self._now += self._choice((0.5, 3))
             self._step(fault, host, seconds=self._choice((1, 8)))
             self._now += self._choice((9, 12, _JOINING + 15))
-            # A restored trainer gets the games that its own file has lost only with that file's next version.
-            for name in (DATABASE, self._lines) if fault == "restore" else ():
-                self._step("record", host, name=name, games=1)
             if self._chance(0.8):
                 self._play(host)
             if self._chance(0.3):
