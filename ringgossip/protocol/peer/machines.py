@@ -28,8 +28,8 @@ from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
-from ringgossip.protocol.catalog.archiving import Archiving
 from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.ended_records import Archiving
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.retirements import Retirements
 from ringgossip.protocol.catalog.rumors import Rumors
@@ -553,8 +553,8 @@ class Machines:
 
     def _build_history(self, context: Context, restored: Restored) -> None:
         """Construct the machines for expired, overwritten and deleted files."""
-        self.undo = UndoCopies(context, guard=self.guard, keep=self.keep)
         self.trash = Trash(context, restored.disk, restored.packed)
+        self.undo = UndoCopies(context, guard=self.guard, trash=self.trash)
         self.stored_form = StoredForm(context, guard=self.guard, trash=self.trash)
         self.trash_queries = TrashQueries(context, self.trash)
         self.expiry = Expiry(
