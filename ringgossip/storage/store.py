@@ -211,7 +211,7 @@ class Store:
         self.release_reserve_if_short = reserve.release_if_short
         self.unfinished = self._spares.unfinished
         self.discard_unfinished = self._spares.discard
-        self.give_up_spares = self._spares.backups.add  # until the artifact's next download
+        self.give_up_spares = self._spares.give_up
         self.sweep_next = self._scrubber.sweep
         self.keep_private = layout.keep_private
         self.awaiting_repair = self._holdings.damage.damaged_records

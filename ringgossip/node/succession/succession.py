@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -287,12 +288,13 @@ class Succession:
         if earlier not in self._pairs:
             self._engine.core.retain(earlier, is_retained=True)
             self._pairs[earlier] = _Pair(earlier, heir, trio.current_time(), overlaps)
+            if earlier.key != heir.key:  # Its heir needs that room.
+                give_up = partial(self._engine.store.give_up_spares, earlier.key)
+                self._engine.pools.chores.submit(give_up, lambda _: None, lambda _: None)
         pair = self._pairs[earlier]
         pair.heir = heir
         pair.overlaps = overlaps
         pair.is_certain = earlier.key == heir.key or self._is_orphan(earlier)
-        if pair.is_certain and earlier.key != heir.key:
-            self._engine.store.give_up_spares(earlier.key)  # Its heir needs that room, and it stands still.
 
     def _forget(self, earlier: Record) -> None:
         if (pair := self._pairs.pop(earlier, None)) is not None:

@@ -478,6 +478,11 @@ class Spares:
             if self._is_expired(idle):
                 self.discard(idle.row.record.root)
 
+    def give_up(self, key: ArtifactKey) -> None:
+        """Delete the spares of an artifact that stands still, and keep none until its next download."""
+        self.backups.add(key)
+        self.expire()
+
     def _is_expired(self, idle: IdleFile) -> bool:
         record = idle.row.record
         is_second = len(self.of_artifact(record)) > 1
