@@ -37,7 +37,7 @@ from ringgossip.storage.files.disk import (
     write_at,
 )
 from ringgossip.storage.files.folders import ArrivingFolder
-from ringgossip.storage.files.stored_files import StoredFileKind
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.index import manifests
@@ -243,16 +243,21 @@ class Reuse:
             some = hashes[start : start + _SLICE]
             found = read(bound(manifests.find_chunks, hashes=some, but=root), stale=True)
             for hash_, locations in found.items():
-                for other, at in locations:
-                    if self._is_readable(other, at, manifest.chunk_size):
-                        for index in by_hash[hash_]:
-                            self._extend(index, other, at)
-                        break
+                usable = [location for location in locations if self._files_with(*location)]
+                if usable:
+                    other, at = max(usable, key=self._is_in_replica)
+                    for index in by_hash[hash_]:
+                        self._extend(index, other, at)
 
-    def _is_readable(self, root: bytes, index: int, chunk_size: int) -> bool:
+    def _files_with(self, root: bytes, index: int) -> list[StoredFile]:
+        chunk_size = self._partial.manifest.chunk_size
         files = self._holdings.table.stored_files(root)
         fitting = (file for file in files if file.chunk_size == chunk_size and not file.lacks(index))
-        return any(index * chunk_size < file.size for file in fitting)
+        return [file for file in fitting if index * chunk_size < file.size]
+
+    def _is_in_replica(self, location: tuple[bytes, int]) -> bool:
+        """An earlier version of that replica has most chunks too, but may go while they are copied."""
+        return any(file.kind is StoredFileKind.REPLICA for file in self._files_with(*location))
 
     def _extend(self, index: int, root: bytes, at: int) -> None:
         last = self.spans[-1] if self.spans else None
