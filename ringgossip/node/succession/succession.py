@@ -278,9 +278,17 @@ class Succession:
         """Compare samples; None if we cannot read both."""
         with suppress(*UNREADABLE):
             return await self._samples.overlap(earlier, heir, searches=searches)
-        newer = self._query.visible(heir.key)  # A growing file may have moved on meanwhile.
-        is_superseded = newer is not None and newer != heir and file_id(newer) == file_id(heir)
-        return await self._overlaps(earlier, newer, searches=searches) if newer and is_superseded else None
+        if heir.origin != self._query.name and self._engine.store.path_of(heir) is None:
+            await trio.sleep(_POLL)  # The store has updated it in place, and is yet to report that.
+        newer = self._readable(heir)
+        return None if newer == heir else await self._overlaps(earlier, newer, searches=searches)
+
+    def _readable(self, heir: Record) -> Record:
+        """Return a version, or else the later one of its file that has overwritten or replaced it here."""
+        newer = self._query.visible(heir.key)
+        if newer is None or file_id(newer) != file_id(heir) or self._engine.store.path_of(heir) is not None:
+            return heir
+        return newer
 
     def _note(self, earlier: Record, heir: Record, *, overlaps: bool) -> None:
         if earlier not in self._pairs or self._pairs[earlier].heir.key != heir.key:
@@ -383,7 +391,7 @@ class Succession:
     def _can_decide(self, pair: _Pair) -> bool:
         store = self._engine.store
         has_earlier = store.path_of(pair.earlier) is not None or pair.earlier in self._changed()
-        has_files = has_earlier and store.path_of(pair.heir) is not None
+        has_files = has_earlier and store.path_of(self._readable(pair.heir)) is not None
         return has_files and self._may_sign(pair)
 
     def _is_expected(self, pair: _Pair) -> bool:
@@ -411,13 +419,13 @@ class Succession:
         return self._can_decide(pair)
 
     async def _decide(self, pair: _Pair) -> None:
-        heir = pair.heir
+        heir = self._readable(pair.heir)
         try:
             if not await self._decider.decide(pair.earlier, heir, compares=True):
                 self._unrelated[pair.earlier, _state_of(pair.heir)] = True
                 self._forget(pair.earlier)
         except (*UNREADABLE, RinggossipError) as error:
-            if not self._query.holds(heir):
+            if self._engine.store.path_of(heir) is None:
                 pair.retry_at = trio.current_time() + _POLL  # The next attempt reads its later version.
                 return
             pair.failure = describe(error)

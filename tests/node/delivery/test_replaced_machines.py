@@ -13,6 +13,7 @@ import trio
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
 from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.succession import deciding
 from ringgossip.node.succession.deciding import Decider
 from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.download.lifecycle import Lifecycle
@@ -276,6 +277,32 @@ def test_file_that_continues_is_not_sent_again(tmp_path, reader, player):
         assert received() - before < before / 4
 
     story(tmp_path)
+
+
+@on(a=FIRST, b=JOINED)
+async def test_heir_that_is_updated_in_place_before_it_is_compared_stays_held_back(start, a, b):
+    store, query = a.peer._engine.store, a.peer._engine.core.query
+    path_of, read_verified = store.path_of, deciding.read_verified
+
+    async def read_after_an_update(engine, records, read):
+        if engine.store is store and records[-1].sequence == 1:
+            play(b, "s.db", "newer")
+            await until_async(lambda: query.visible(records[-1].key).sequence > 1)
+        return await read_verified(engine, records, read)
+
+    def path_of_newest(record):
+        return path_of(record) if query.visible(record.key) == record else None
+
+    play(b, "s.db", *OLD)
+    await finds(a, *OLD)
+    await lose(b, keeps_files=True)
+    play(b, "s.db", "new")
+    with (
+        patch.object(store, "path_of", path_of_newest),
+        patch.object(deciding, "read_verified", read_after_an_update),
+    ):
+        await start(b)
+        await paths_keep_their_games(a, *OLD, "new", "newer")
 
 
 @on(a=FIRST, b=JOINED)
