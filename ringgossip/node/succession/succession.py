@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -27,7 +28,6 @@ from ringgossip.folders.delivery.heirs import (
     is_gone,
     left_behind,
     may_be_gone,
-    may_be_renamed,
     may_continue,
     needs_decision,
 )
@@ -81,7 +81,7 @@ class Succession:
         self._mark = mark
         self._decider = Decider(engine, publisher)
         self._samples = Samples(engine)
-        self._own_files = OwnFiles(engine, self._samples, mark)
+        self.own_files = OwnFiles(engine, self._samples, mark)
         self._pairs: dict[Record, _Pair] = {}  # by their earlier versions, which we retain
         self._renamed: dict[Record, list[ArtifactKey]] = {}  # possible heirs of other names
         self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
@@ -105,11 +105,13 @@ class Succession:
             self._held_back[record.key] = record
             self._wake.set()
         elif author_of(record) == self._query.name:
-            return self._own_files.verdict(record)
+            return self.own_files.verdict(record)
         return verdict
 
     def _verdict(self, record: Record) -> Verdict:
         if record.attrs.began_at and self._may_lack_decisions():
+            return Verdict.WAIT
+        if self.own_files.may_have_unpublished_heir(record):
             return Verdict.WAIT
         if self._needs_lookup(record) or any(map(self._is_unexamined, self._candidates_with(record))):
             self._dirty[source_name(record.name)] = None
@@ -197,7 +199,7 @@ class Succession:
     def _may_be_heir(self, earlier: Record, heir: Record) -> bool:
         """For the files of two artifacts."""
         query, now = self._query, trio.current_time()
-        if not may_continue(earlier, heir) or not needs_decision(query, earlier, heir, now):
+        if not may_continue(query, earlier, heir) or not needs_decision(query, earlier, heir, now):
             return False
         return self._is_orphan(earlier) or may_be_gone(query, earlier, heir, now)
 
@@ -276,9 +278,17 @@ class Succession:
         """Compare samples; None if we cannot read both."""
         with suppress(*UNREADABLE):
             return await self._samples.overlap(earlier, heir, searches=searches)
-        newer = self._query.visible(heir.key)  # A growing file may have moved on meanwhile.
-        is_superseded = newer is not None and newer != heir and file_id(newer) == file_id(heir)
-        return await self._overlaps(earlier, newer, searches=searches) if newer and is_superseded else None
+        if heir.origin != self._query.name and self._engine.store.path_of(heir) is None:
+            await trio.sleep(_POLL)  # The store has updated it in place, and is yet to report that.
+        newer = self._readable(heir)
+        return None if newer == heir else await self._overlaps(earlier, newer, searches=searches)
+
+    def _readable(self, heir: Record) -> Record:
+        """Return a version, or else the later one of its file that has overwritten or replaced it here."""
+        newer = self._query.visible(heir.key)
+        if newer is None or file_id(newer) != file_id(heir) or self._engine.store.path_of(heir) is not None:
+            return heir
+        return newer
 
     def _note(self, earlier: Record, heir: Record, *, overlaps: bool) -> None:
         if earlier not in self._pairs or self._pairs[earlier].heir.key != heir.key:
@@ -286,6 +296,9 @@ class Succession:
         if earlier not in self._pairs:
             self._engine.core.retain(earlier, is_retained=True)
             self._pairs[earlier] = _Pair(earlier, heir, trio.current_time(), overlaps)
+            if earlier.key != heir.key:  # Its heir needs that room.
+                give_up = partial(self._engine.store.give_up_spares, earlier.key)
+                self._engine.pools.chores.submit(give_up, lambda _: None, lambda _: None)
         pair = self._pairs[earlier]
         pair.heir = heir
         pair.overlaps = overlaps
@@ -353,7 +366,7 @@ class Succession:
         for earlier in orphans if by_mark else ():
             alike = (heir for mark in await self._samples.marks(earlier) for heir in by_mark.get(mark, ()))
             others = [heir for heir in dict.fromkeys(alike) if heir.name != source_name(earlier.name)]
-            if keys := [heir.key for heir in others if may_be_renamed(query, earlier, heir)]:
+            if keys := [heir.key for heir in others if may_continue(query, earlier, heir)]:
                 found[earlier] = keys
         return found
 
@@ -378,7 +391,7 @@ class Succession:
     def _can_decide(self, pair: _Pair) -> bool:
         store = self._engine.store
         has_earlier = store.path_of(pair.earlier) is not None or pair.earlier in self._changed()
-        has_files = has_earlier and store.path_of(pair.heir) is not None
+        has_files = has_earlier and store.path_of(self._readable(pair.heir)) is not None
         return has_files and self._may_sign(pair)
 
     def _is_expected(self, pair: _Pair) -> bool:
@@ -406,13 +419,13 @@ class Succession:
         return self._can_decide(pair)
 
     async def _decide(self, pair: _Pair) -> None:
-        heir = pair.heir
+        heir = self._readable(pair.heir)
         try:
             if not await self._decider.decide(pair.earlier, heir, compares=True):
                 self._unrelated[pair.earlier, _state_of(pair.heir)] = True
                 self._forget(pair.earlier)
         except (*UNREADABLE, RinggossipError) as error:
-            if not self._query.holds(heir):
+            if self._engine.store.path_of(heir) is None:
                 pair.retry_at = trio.current_time() + _POLL  # The next attempt reads its later version.
                 return
             pair.failure = describe(error)
@@ -448,7 +461,7 @@ class Succession:
     async def run(self) -> None:
         """Examine and decide until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._own_files.run)
+            nursery.start_soon(self.own_files.run)
             nursery.start_soon(self._scan_regularly)
             is_deciding = False
 
