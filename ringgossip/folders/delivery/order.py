@@ -107,7 +107,7 @@ class DeliveryOrder:
         """Return whether the records of earlier files may still be on their way, as after joining."""
         if record.attrs.published_at > 1000 * (self._query.wall(now) - _FRESH_SECONDS):
             return False
-        if not self._query.is_comparing():
+        if not self._query.is_learning_catalog() and not self._query.may_be_outdated():
             self._comparing_since = math.inf
             return False
         self._comparing_since = min(self._comparing_since, now)

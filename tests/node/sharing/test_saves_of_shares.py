@@ -1,6 +1,7 @@
 """A share sends a renamed folder as one save, and under a user's own name keeps the order of its files."""
 
 import os
+import shutil
 import time
 
 import pytest
@@ -8,6 +9,7 @@ import trio
 
 from ringgossip.events import ArtifactDelivered
 from tests.helpers.mirrors.committing import shown, write
+from tests.helpers.virtual.bucket_restores import add_bucket
 from tests.helpers.virtual.scenarios import MODELS, on, problems
 
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
@@ -144,3 +146,18 @@ async def test_lost_part_holds_up_later_files_only_for_a_while_and_a_log_not_at_
     await trio.sleep(180)
     assert shown(b, "dataset").keys() == {"log", "later"}
     assert "part cannot be fetched" in problems(b)["delivery_incomplete"]
+
+
+@on(a={"share": [DATA]}, b={"deliver": [DATA]})
+async def test_lone_reader_that_starts_from_the_bucket_waits_for_no_member(start, a, b):
+    await add_bucket(start, b)
+    await begin(a)
+    finish(a, "part", 10)
+    await trio.sleep(60)
+    await a.stop()
+    await b.stop()
+    shutil.rmtree(b.data)
+    shutil.rmtree(b.work / "dataset")
+    await start(b)
+    await trio.sleep(20)
+    assert shown(b, "dataset").keys() == {"part"}
