@@ -661,6 +661,19 @@ def copy_folder(source: Path, target: Path, listing: Listing) -> None:
                 copy_range(old.fileno(), 0, entry.size, new.fileno(), 0)
 
 
+def create_folder(top: Path, listing: Listing) -> FolderFiles:
+    """Create a folder whose files are empty, and return them for writing. Raises `OSError`."""
+    top.mkdir(mode=0o777)
+    for folder in _folders(top, listing):
+        folder.mkdir(mode=0o777)
+    for entry in listing.entries:
+        if entry.target:
+            (top / entry.path).symlink_to(entry.target)
+        elif entry.is_file:
+            (top / entry.path).touch(mode=0o777 if entry.executable else 0o666)
+    return FolderFiles(top, listing, _WRITE)
+
+
 def set_mtimes(top: Path, listing: Listing, modified_ns: int) -> None:
     """Give a folder and all its files this modification time."""
     if modified_ns:

@@ -44,9 +44,9 @@ class LocalCopies:
         self.layout = layout
         self.index = index
         self.files = OpenFiles()
-        self.history = History(layout.history, table, self.files)
         self.manifests = ManifestCache(index, layout.index)
         self.old_folders = OldFolders(layout, index, on_problem)
+        self.history = History(layout.history, table, self.files, self.old_folders)
         self.links = Links(table=table, layout=layout)
         self.changed_predecessors = ChangedPredecessors()
         self.written = WrittenReplicas(table=table, layout=layout, changed=self.changed_predecessors)

@@ -6,7 +6,7 @@ chunk of 5 follows the *chain* of entries (`files/history_entries.py`) to it. `u
 | file | is | goes |
 |---|---|---|
 | `RECORD.version` | the entry of a version that we hold | with the version |
-| `ROOT.whole`, `ID.base` | a dropped version's file or entry, on which others depend | when none does |
+| `ROOT.whole`, `ID.base` | a dropped version's file, folder or entry that others need | when none does |
 | `ID.sent` | the entry of an earlier save of ours, for workers that still have that one | see `prune` |
 
 The chain of a version consists of files that this store has received. Only that of a sent save ends in the
@@ -18,6 +18,7 @@ import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from threading import RLock
 from typing import Final
@@ -25,9 +26,10 @@ from typing import Final
 from ringgossip._base.clock import monotonic
 from ringgossip._base.descriptors import open_fd
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.errors import StoreError
+from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.files.disk import (
     AnyFile,
     ChunkMissing,
@@ -36,8 +38,10 @@ from ringgossip.storage.files.disk import (
     store_error,
     sync_folder,
 )
+from ringgossip.storage.files.folders import FolderFiles, list_folder, remove_all, scan
 from ringgossip.storage.files.history_entries import READ_FLAGS, Entry, EntryDamaged, read_entry
 from ringgossip.storage.files.stored_files import OpenFiles, StoredFile, StoredFileKind
+from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import StoredFiles, lineage_of
 
 MAX_CHAIN: Final = 32  # links
@@ -59,8 +63,9 @@ class _Sent:
 class History:
     """The files in `history/`, and which depends on which. Thread-safe."""
 
-    def __init__(self, folder: Path, table: StoredFiles, files: OpenFiles) -> None:
+    def __init__(self, folder: Path, table: StoredFiles, files: OpenFiles, old_folders: OldFolders) -> None:
         self.folder = folder
+        self._old_folders = old_folders
         self._table = table
         self._files = files
         self.lock = RLock()  # Held while a content moves between the table and this folder.
@@ -93,6 +98,8 @@ class History:
                 problem = EntryDamaged(f"chunk {index} of an earlier version is not what was signed")
             except FileNotFoundError as error:
                 problem = EntryDamaged(f"{error.filename} is gone")
+            except ArtifactRefused as error:
+                problem = EntryDamaged(str(error))
             except OSError as error:
                 problem = store_error(error, f"{error.filename or self.folder} cannot be read")
             except StoreError as error:
@@ -121,7 +128,7 @@ class History:
 
     def _read_whole(self, file: StoredFile | Path, chunk_size: int, indices: Iterable[int]) -> _Chunks:
         fd: AnyFile
-        with open_fd(file, READ_FLAGS) if isinstance(file, Path) else self._files.get(file) as fd:
+        with _open_dropped(file, chunk_size) if isinstance(file, Path) else self._files.get(file) as fd:
             return {index: read_bytes(fd, chunk_size, index * chunk_size) for index in indices if index >= 0}
 
     def _file_of(self, root: bytes) -> StoredFile | Path | Entry:
@@ -311,12 +318,16 @@ class History:
         self._delete(entry)
 
     def _take_whole(self, dropped: StoredFile) -> bool:
-        if dropped.listing is not None or dropped.root in self._wholes or not self._is_needed(dropped.root):
+        if not _is_whole(dropped) or dropped.root in self._wholes or not self._is_needed(dropped.root):
             return False
         try:
+            if dropped.listing is not None:
+                self._old_folders.rescue(dropped.path, dropped.listing)
             path = dropped.path.rename(self.folder / f"{dropped.root.hex()}.whole")
         except OSError:
             return False
+        if dropped.listing is not None:
+            self._old_folders.remove(dropped.path, dropped.listing)  # Only its symlink is left.
         self._wholes[dropped.root] = path, dropped.size
         with contextlib.suppress(OSError):
             sync_folder(self.folder)
@@ -352,7 +363,7 @@ class History:
             path, _ = self._wholes.pop(root)
             self.changes += 1
             with contextlib.suppress(OSError):
-                remove(path)
+                remove_all(path)
 
     def prune(self) -> None:
         """Delete what is no longer needed.
@@ -393,17 +404,33 @@ class History:
         """Register the dropped files, and delete the leftovers. Call this after `add_version` for all."""
         of_versions = {entry.path for entry in self._versions}
         for path in self.paths():
-            with contextlib.suppress(OSError, ValueError):
+            with contextlib.suppress(OSError, ValueError, ArtifactRefused):
                 if path in of_versions:
                     continue
                 if path.suffix == ".whole":
-                    self._wholes[bytes.fromhex(path.stem)] = path, path.lstat().st_size
+                    self._wholes[bytes.fromhex(path.stem)] = path, _size_of(path)
                 elif path.suffix == ".base" and (entry := read_entry(path)) is not None:
                     self._dropped[entry] = None
                     self._add(entry)
                 else:
-                    remove(path)
+                    remove_all(path)
         self._delete_unneeded()
+
+
+def _size_of(dropped: Path) -> int:
+    return sum(entry.size for entry, _ in scan(dropped)) if dropped.is_dir() else dropped.lstat().st_size
+
+
+def _open_dropped(path: Path, chunk_size: int) -> contextlib.AbstractContextManager[AnyFile]:
+    if path.is_dir():
+        return contextlib.closing(FolderFiles(path, _listing_of(path, chunk_size)))
+    return open_fd(path, READ_FLAGS)
+
+
+@lru_cache(maxsize=4)
+def _listing_of(dropped: Path, chunk_size: int) -> Listing:
+    """The index has forgotten a dropped folder. Its path has its root, so its listing never changes."""
+    return list_folder(dropped, chunk_size)[0]
 
 
 def _is_replica(stored: StoredFile) -> bool:

@@ -6,7 +6,7 @@ still there, and else to the entry. So the order is:
     1. write the entry, from verified chunks, and sync it
     2. read it back through its chain, and compare every chunk with the manifest
     3. give it the version's name, and sync that
-    4. delete the whole file
+    4. delete the whole file, or a folder after the delay of `holdings/old_folders.py`
 
 Unpacking records the whole file in the row first, then renames it into place, and then deletes the entry.
 """
@@ -31,6 +31,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import (
+    AnyFile,
     ChunkChanged,
     ChunkMissing,
     NoRoom,
@@ -41,6 +42,13 @@ from ringgossip.storage.files.disk import (
     store_error,
     sync_folder,
     write_at,
+)
+from ringgossip.storage.files.folders import (
+    create_folder,
+    folder_signature,
+    remove_all,
+    rename_folder,
+    set_mtimes,
 )
 from ringgossip.storage.files.history_entries import Entry, EntryDamaged, write_entry
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, packed_file
@@ -168,7 +176,7 @@ class Packing:
         stored = self._table.version(record)
         if stored is None or not stored.kind.is_received or stored.stays_whole or not self._is_private:
             return False
-        if stored.records != [record] or stored.predecessors or stored.listing is not None:
+        if stored.records != [record] or stored.predecessors or stored.gaps is not None:
             return False
         return may_have_weights(record) and self._base_for(record) is not None
 
@@ -176,7 +184,7 @@ class Packing:
         """Return the file of the next save, if we have received it."""
         successor = self._table.neighbour(record, later=True)
         base = None if successor is None else self._table.version(successor)
-        if base is None or base.listing is not None or base.chunk_size != record.chunk_size:
+        if base is None or base.gaps is not None or base.chunk_size != record.chunk_size:
             return None
         return base if base.kind.is_received or base.entry is not None else None
 
@@ -213,10 +221,11 @@ class Packing:
     def _is_safe_base(self, record: Record, base: StoredFile) -> bool:
         if not self._history.may_depend(record.root, base.root):
             return False  # The entry then begins a new chain.
-        found = base.path.lstat()
-        # A hard link is the user's file. And a dropped base is renamed into the history's folder.
-        is_ours = found.st_nlink == 1 and found.st_dev == self._holdings.layout.data.stat().st_dev
-        return is_ours and self._holdings.reader.is_unchanged(base)
+        if base.path.lstat().st_dev != self._holdings.layout.data.stat().st_dev:
+            return False  # A dropped base is renamed into the history's folder.
+        if any(file.lstat().st_nlink > 1 for file in _files_of(base)):
+            return False  # A hard link may be the user's file.
+        return self._holdings.reader.is_unchanged(base)
 
     def _swap_in(self, record: Record, old: StoredFile, entry: Entry, base: StoredFile | None) -> None:
         history = self._history
@@ -233,11 +242,13 @@ class Packing:
             if not self._holdings.copies.replace(old, new):
                 raise _Abandoned("it is the base of a snapshot")
             history.add_version(new)
-            if old.entry is None:
-                remove(old.path)
-            else:
+            if old.entry is not None:
                 history.forget(old.entry)
                 sync_folder(history.folder)  # Only now may its former base go.
+            elif old.listing is not None:
+                self._holdings.old_folders.add(old)
+            else:
+                remove(old.path)
         self._holdings.layout.remove_empty(old.path.parent)
 
     def _keep_sent(self, earlier: Record) -> None:
@@ -336,23 +347,52 @@ class Packing:
         if self._space.room() < record.size:
             self._space.request(record.size)
             raise NoRoom(f"no room to restore {record.key.text} from the history: free {record.size} bytes")
-        manifest = self._manifest(record.root)
-        buffer = memoryview(bytearray(record.chunk_size))
         temporary = self._history.temporary_path()
         try:
-            with open_fd(temporary, _NEW_FILE, 0o666) as fd:
-                for index in self._indices(manifest):
-                    chunk = buffer[: record.size - index * record.chunk_size]
-                    self._holdings.reader.read(record.root, index, chunk)
-                    write_at(fd, chunk, index * record.chunk_size)
-                if record.attrs.modified_ns:
-                    set_mtime(fd, record.attrs.modified_ns)
-                sync_file(fd)
-            self._swap_out(record, temporary)
+            restore = self._restore_folder if record.is_folder else self._restore_file
+            self._swap_out(record, restore(record, temporary))
         finally:
-            remove(temporary)
+            remove_all(temporary)
 
-    def _swap_out(self, record: Record, temporary: Path) -> None:
+    def _restore_file(self, record: Record, path: Path) -> StoredFile:
+        with open_fd(path, _NEW_FILE, 0o666) as fd:
+            self._write_chunks(record, fd)
+            if record.attrs.modified_ns:
+                set_mtime(fd, record.attrs.modified_ns)
+            sync_file(fd)
+        return StoredFile(
+            StoredFileKind.KEPT, path, Signature.of(path.lstat()), record.root, record.chunk_size
+        )
+
+    def _restore_folder(self, record: Record, path: Path) -> StoredFile:
+        listing = self._holdings.copies.listing(record)
+        if listing is None:
+            raise ChunkMissing("the list of its files is gone")
+        with contextlib.closing(create_folder(path, listing)) as files:
+            self._write_chunks(record, files)
+            set_mtimes(path, listing, record.attrs.modified_ns)
+            files.sync(names=True)
+        signature = folder_signature(path, listing)
+        if signature is None:
+            raise StoreError(f"{path} was changed by another program")
+        # The folder that was packed may still wait for its deletion.
+        self._holdings.old_folders.delete(
+            self._holdings.layout.replica_path(*record.key, kept=record.sequence)
+        )
+        return StoredFile(
+            StoredFileKind.KEPT, path, signature, record.root, record.chunk_size, listing=listing
+        )
+
+    def _write_chunks(self, record: Record, target: AnyFile) -> None:
+        buffer = memoryview(bytearray(record.chunk_size))
+        for index in self._indices(self._manifest(record.root)):
+            chunk = buffer[: record.size - index * record.chunk_size]
+            self._holdings.reader.read(record.root, index, chunk)
+            write_at(target, chunk, index * record.chunk_size)
+
+    def _swap_out(self, record: Record, whole: StoredFile) -> None:
+        """Give a restored file or folder its name, in place of the version's entry."""
+        temporary = whole.path
         holdings = self._holdings
         layout = holdings.layout
         with holdings.renaming, self._history.lock:
@@ -360,15 +400,16 @@ class Packing:
             if not self._is_open or old is None or old.entry is None:
                 raise _Abandoned(f"{record.key.text} has gone meanwhile")
             key = self._key_for_path(record)
-            path = layout.replica_path(*key, kept=record.sequence)
-            signature = Signature.of(temporary.lstat())
-            whole = StoredFile(StoredFileKind.KEPT, path, signature, record.root, record.chunk_size)
+            path = whole.path = layout.replica_path(*key, kept=record.sequence)
             whole.predecessors = old.predecessors
             holdings.index.ask(partial(tables.put_holding, row=holdings.copies.row(record, whole)))
             with layout.replica_folder(*key, create=True) as (folder, _):
                 if os.path.lexists(path):
                     layout.set_aside(path)
-                rename_into(folder, path.name, temporary)
+                if record.is_folder:
+                    rename_folder(temporary, path)
+                else:
+                    rename_into(folder, path.name, temporary)
                 sync_folder(folder)
             holdings.copies.replace(old, whole)
             self._history.take(old)
@@ -420,6 +461,12 @@ class Packing:
     def _lose(self, stored: StoredFile, reason: str) -> None:
         with contextlib.suppress(ChunkChanged):
             self._holdings.damage.lose(stored, reason)
+
+
+def _files_of(stored: StoredFile) -> list[Path]:
+    if stored.listing is None:
+        return [stored.path]
+    return [stored.path / entry.path for entry in stored.listing.entries if entry.is_file]
 
 
 def _probe(manifest: Manifest, frame_of: Callable[[int], bytes | memoryview]) -> float:

@@ -1,6 +1,7 @@
 """A worker's history is stored as deltas, and a worker that has missed saves gets one."""
 
 import os
+import shutil
 from pathlib import Path
 from unittest.mock import patch
 
@@ -65,6 +66,24 @@ async def test_rotated_steps_are_packed_and_rolled_back(start: Start, a, b) -> N
         await a.peer.rollback("models", f"step-{step}.bin", 1)
         await trio.sleep(15)
         assert (b.work / f"models/step-{step}.bin").read_bytes() == trained(step, SIZE)
+
+
+@on(a=MIRROR, b=WORKER)
+async def test_rotated_checkpoint_folders_are_packed_and_rolled_back(start: Start, a, b) -> None:
+    for step in range(1, 5):
+        (folder := a.work / f"models/checkpoint-{step}").mkdir(parents=True)
+        (folder / "config.json").write_text("{}")
+        await train(a, step, "checkpoint-{}/weights.bin")
+        shutil.rmtree(a.work / f"models/checkpoint-{step - 1}", ignore_errors=True)
+    await trio.sleep(120)
+    assert whole_files(b) == ["config.json", "weights.bin"] and entries(b) == [".version"] * 3
+    found = await b.peer.wait_for("models", "checkpoint-2/", version=1)
+    assert Path(found.path, "weights.bin").read_bytes() == trained(2, SIZE)
+    for step in (3, 1):
+        await a.peer.rollback("models", f"checkpoint-{step}/", 1)
+        await trio.sleep(15)
+        assert (b.work / f"models/checkpoint-{step}/weights.bin").read_bytes() == trained(step, SIZE)
+    assert "storage" not in " ".join(problems(b))
 
 
 @on(a=MIRROR, b=WORKER)

@@ -19,6 +19,7 @@ from ringgossip.errors import StoreError
 from ringgossip.storage.holdings import history
 from ringgossip.storage.store import NoRoom, Store
 from ringgossip.storage.upkeep import packing
+from tests.helpers.checkpoints import folder_content
 from tests.helpers.floats import trained
 from tests.helpers.stores import MIB, content, flip, manifest_of, publish, read_all, receive, record_of
 
@@ -54,9 +55,23 @@ def weights(step: int, size: int = SIZE) -> bytes:
     return trained(step, size)
 
 
+def files(step: int) -> dict[str, bytes]:
+    return {"net.bin": weights(step), "state/step.json": b"%d" % step, "empty": b""}
+
+
+def saved(step: int, name: str) -> bytes:
+    return folder_content(files(step), CHUNK) if name.endswith("/") else weights(step)
+
+
+def is_intact(store: Store, records: list[Record]) -> bool:
+    return all(read_all(store, record) == saved(record.sequence, record.name) for record in records)
+
+
 def save(store: Store, step: int, data: bytes | None = None, name: str = "net.bin") -> Record:
     attrs = VersionAttributes(published_at=1000 * step, undoable=True)
-    return receive(store, data or weights(step), name.format(step), step, chunk_size=CHUNK, attrs=attrs)[0]
+    return receive(store, data or saved(step, name), name.format(step), step, chunk_size=CHUNK, attrs=attrs)[
+        0
+    ]
 
 
 def pack(store: Store, records: list[Record]) -> None:
@@ -64,6 +79,7 @@ def pack(store: Store, records: list[Record]) -> None:
         store.packing.begin()
         while store.packing.step(records, (), is_busy=False):
             pass
+    store._holdings.old_folders.delete_due(at_once=True)
 
 
 def packed_saves(store: Store, count: int, name: str = "net.bin") -> list[Record]:
@@ -78,16 +94,16 @@ def file_bytes(store: Store) -> int:
     return sum(path.stat().st_size for path in files if path.is_file())
 
 
-@pytest.mark.parametrize("name", ["net.bin", "step-{}/net.bin"])
+@pytest.mark.parametrize("name", ["net.bin", "step-{}/net.bin", "step-{}/", "policy/"])
 def test_earlier_saves_take_little_room_and_outlast_a_restart(tmp_path: Path, name: str) -> None:
     with Store.open(tmp_path / "data") as store:
         records = packed_saves(store, 8, name)
         assert file_bytes(store) < 1.2 * SIZE
         assert [store.path_of(record) is not None for record in records] == [False] * 7 + [True]
-    shutil.copytree(tmp_path / "data", tmp_path / "moved", copy_function=shutil.copyfile)
+    shutil.copytree(tmp_path / "data", tmp_path / "moved", symlinks=True, copy_function=shutil.copyfile)
     for folder in ("data", "moved"):
         with Store.open(tmp_path / folder) as store:
-            assert [read_all(store, record) for record in records] == [weights(step) for step in range(1, 9)]
+            assert is_intact(store, records)
             assert store.restored.packed.keys() == set(records[:-1])
             assert not store.stray_paths()
 
@@ -100,6 +116,37 @@ def test_requested_version_gets_its_file_back(store: Store) -> None:
     assert read_all(store, first) == weights(1)
     store.packing.step([second], (), is_busy=False)
     assert not store.packing.is_packed(second), "the core's answer was older than the request"
+
+
+@pytest.mark.parametrize("still_waits", [False, True])
+def test_requested_folder_gets_its_files_back(store: Store, still_waits: bool) -> None:
+    old, _ = (save(store, step, name="step-{}/") for step in (1, 2))
+    path = store.path_of(old)
+    store.packing.step([old], (), is_busy=False)
+    assert store.packing.is_packed(old) and path.exists(), "a program may be loading it"
+    if not still_waits:
+        pack(store, [])
+    store.packing.make_whole(old)
+    pack(store, [])
+    assert store.path_of(old) == path and is_intact(store, [old])
+    assert {name: (path / name).read_bytes() for name in files(1)} == files(1)
+
+
+def test_users_files_in_packed_and_dropped_folders_are_rescued(store: Store) -> None:
+    old, new = records = [save(store, step, name="step-{}/") for step in (1, 2)]
+    for record in records:
+        (store.path_of(record) / "scores.txt").write_text("0.5")
+    pack(store, [old])
+    store.drop(new, evicted=True)
+    assert store.packing.is_packed(old) and is_intact(store, [old])
+    assert len(list((store.data / "rescued").rglob("scores.txt"))) == 2
+
+
+def test_folder_with_a_hard_link_is_no_base(store: Store, tmp_path: Path) -> None:
+    old, new = (save(store, step, name="step-{}/") for step in (1, 2))
+    os.link(store.path_of(new) / "net.bin", tmp_path / "mine")
+    pack(store, [old])
+    assert not store.packing.is_packed(old)
 
 
 def test_packing_gives_way_to_transfers_for_a_while(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,18 +166,20 @@ def test_rollback_needs_no_download(store: Store) -> None:
 
 
 @pytest.mark.parametrize("gone", [1, 3])
-def test_dependants_are_encoded_again_before_their_base_goes(tmp_path: Path, gone: int) -> None:
+@pytest.mark.parametrize("name", ["step-{}.bin", "step-{}/"])
+def test_dependants_are_encoded_again_before_their_base_goes(tmp_path: Path, name: str, gone: int) -> None:
     with Store.open(tmp_path / "data") as store:
-        records = packed_saves(store, 4, "step-{}.bin")
+        records = packed_saves(store, 4, name)
         store.drop(records.pop(gone), evicted=True)
         assert sum(store.history.sizes().values()) > (SIZE if gone == 3 else 0)
     with Store.open(tmp_path / "data") as store:
-        assert all(read_all(store, record) == weights(record.sequence) for record in records)
+        assert is_intact(store, records)
         pack(store, [])
         assert {path.suffix for path in store.history.paths()} == {".version"}
-        assert all(read_all(store, record) == weights(record.sequence) for record in records)
+        assert is_intact(store, records)
         for record in records:
             store.drop(record, evicted=True)
+        pack(store, [])
         assert file_bytes(store) == 0
 
 
@@ -239,10 +288,10 @@ def act(store: Store, action: str, record: Record, held: list[Record]) -> None:
 
 @given(
     actions=st.lists(st.tuples(st.sampled_from(["pack", "unpack", "drop"]), st.integers(0, 4)), max_size=5),
-    name=st.sampled_from(["net.bin", "step-{}/net.bin"]),
     full_from=st.none() | st.integers(0, 60),
 )
-@settings(max_examples=5, deadline=None)
+@settings(max_examples=3, deadline=None)
+@pytest.mark.parametrize("name", ["net.bin", "step-{}/net.bin", "step-{}/"])
 @pytest.mark.slow
 def test_kill_or_full_disk_at_any_call_loses_no_version(actions, name: str, full_from: int | None) -> None:
     """Before each call that changes the disk, copy the data folder as a kill would leave it."""
@@ -254,7 +303,7 @@ def test_kill_or_full_disk_at_any_call_loses_no_version(actions, name: str, full
             def run(*arguments, **options):
                 if call.__name__ != "pwrite":
                     copy = Path(top, str(len(left)))
-                    left.append((shutil.copytree(data, copy, copy_function=copy_if_there), list(held)))
+                    left.append((copy_folder(data, copy), list(held)))
                 elif full_from is not None and 2 * len(left) >= full_from:
                     raise OSError(errno.ENOSPC, "full")
                 return call(*arguments, **options)
@@ -273,7 +322,11 @@ def test_kill_or_full_disk_at_any_call_loses_no_version(actions, name: str, full
                             act(store, action, records[number], held)
         for folder, kept in [*left, (data, held)]:
             with Store.open(folder) as store:
-                assert [read_all(store, record) for record in kept] == [weights(one.sequence) for one in kept]
+                assert is_intact(store, kept)
+
+
+def copy_folder(source: Path, target: Path) -> Path:
+    return shutil.copytree(source, target, symlinks=True, copy_function=copy_if_there)
 
 
 def copy_if_there(source: str, target: str) -> None:
