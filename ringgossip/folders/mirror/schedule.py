@@ -9,6 +9,7 @@ not say when it has finished. There are two signs of that: nothing has changed f
 | has all usual files, and each is closed | at once |
 | has a new pattern, or we cannot see whether its files are closed | after the settle time |
 | lacks a usual file | after one settle time for each earlier save that had more; at most a minute |
+| is a step with all usual files, and a later save has begun | at once |
 | is overdue, as the folder is never quiet | after a minute, then each settle time; only its finished files |
 
 A changed file is *due* unless it is held with a truncated one (`holds.py`), or is itself an unfinished
@@ -24,6 +25,7 @@ from typing import Final
 
 from ringgossip._base.text import names_text
 from ringgossip.content.checkpoints import last_file
+from ringgossip.content.series import numbering_of
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, by_checkpoint
@@ -159,7 +161,10 @@ class Schedule:
         if why and self._is_overdue(due, now):
             due = self._finished_among(due, now)
         elif why:
-            self.waiting = dict.fromkeys(due, why)
+            steps = list(self._take_earlier_steps(due, now))
+            sent = {name for step in steps for name in step.names}
+            self.waiting = dict.fromkeys(filterfalse(sent.__contains__, due), why)
+            yield from steps
             return
         if not due or not self._may_try(due, now):
             return
@@ -172,6 +177,27 @@ class Schedule:
         )
         self._note_sent(save, due, now, is_overdue=is_overdue)
         yield SaveBatch(settling.in_order(due, self._changes.states), sorted(earlier))
+
+    def _take_earlier_steps(self, due: list[str], now: float) -> Iterable[SaveBatch]:
+        """Yield the complete checkpoints that earlier saves have left unsent.
+
+        A trainer saves several steps a second, so each scan finds the newest one being written. It deletes
+        them after ten seconds, so none ever becomes overdue.
+        """
+        unsent, changes = self._unsent, self._changes
+        steps: dict[tuple[str, ...], list[str]] = {}
+        for name in due:
+            if unsent.saves[name] is not unsent.current and (step := numbering_of(name).step):
+                steps.setdefault(step, []).append(name)
+        for names in steps.values():
+            changed_at = max(self._settling.seen[name].since for name in names)
+            is_closed = now >= changed_at + QUIET_SECONDS and all(map(changes.is_closed, names))
+            if is_closed and not self._expected.doubt(changes.shape(names)) and self._may_try(names, now):
+                files = {name: changes.shape([name]) for name in names}
+                save = Save(began_at=changed_at, changed_at=changed_at, files=files)
+                unsent.saves |= dict.fromkeys(names, save)
+                self._note_sent(save, names, now, is_overdue=False)
+                yield SaveBatch(self._settling.in_order(names, changes.states))
 
     def _note_sent(self, save: Save, names: list[str], now: float, *, is_overdue: bool) -> None:
         """Record that these files of a save are sent, and what it lacks, for `status` and for later saves."""

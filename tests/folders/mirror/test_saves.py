@@ -65,6 +65,17 @@ def test_files_right_after_a_save_continue_it_unless_they_are_a_whole_one(follow
     assert list(mirror.saves.current.files) == save.split()
 
 
+@pytest.mark.parametrize("files", [["step-{}.pt"], ["step-{}/model.pt", "step-{}/optimizer.pt"]])
+def test_steps_leave_whole_although_each_scan_finds_a_new_one(files):
+    mirror = ScriptedMirror()
+    mirror.play(" ".join(name.format(0) for name in files) + " 8 [...]")
+    for step in range(1, 81):
+        rotated = [f"-{name.format(step - 2)}" for name in files] if step > 2 else []
+        mirror.play(" ".join([*(name.format(step) for name in files), *rotated, "0.25"]))
+    steps = [[name.format(step) for name in files] for step in range(81)]
+    assert len(mirror.left) >= 20 and all(batch in steps for batch in mirror.left)
+
+
 def test_heartbeat_holds_up_no_save_and_still_travels():
     mirror = ScriptedMirror()
     mirror.play(HEARTBEAT * 14 + "a b " + HEARTBEAT * 8 + "a " + HEARTBEAT * 3 + "b " + HEARTBEAT)
