@@ -7,6 +7,7 @@ import trio
 
 from ringgossip.content.order import folders_above
 from ringgossip.errors import OperationFailed
+from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.results import Artifact
@@ -21,10 +22,19 @@ async def wait_inside_folders(
     deadline = trio.current_time() + request.timeout
     outcomes: list[Artifact | Exception] = []
 
-    def listed_folder() -> str | None:
-        if query.latest(request.kind, request.name) is not None:
-            return None
-        return next((name for name in folders_above(request.name) if query.latest(request.kind, name)), None)
+    def is_listed(name: str) -> bool:
+        return query.latest(request.kind, name) is not None
+
+    def may_be_in_history(name: str) -> bool:
+        return bool(request.version and query.records_of(Slot(request.kind, ANY_AUTHOR, name)))
+
+    def known_folder() -> str | None:
+        for is_known in (is_listed, may_be_in_history):
+            if is_known(request.name):
+                return None
+            if folder := next(filter(is_known, folders_above(request.name)), None):
+                return folder
+        return None
 
     async def wait_for_file() -> None:
         try:
@@ -33,10 +43,10 @@ async def wait_inside_folders(
             outcomes.append(error)
         nursery.cancel_scope.cancel()
 
-    if (folder := listed_folder()) is None:
+    if (folder := known_folder()) is None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait_for_file)
-            while (folder := listed_folder()) is None:
+            while (folder := known_folder()) is None:
                 await trio.sleep(_POLL)
             nursery.cancel_scope.cancel()
     for outcome in outcomes:

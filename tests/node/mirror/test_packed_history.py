@@ -77,8 +77,8 @@ async def test_rotated_checkpoint_folders_are_packed_and_rolled_back(start: Star
         shutil.rmtree(a.work / f"models/checkpoint-{step - 1}", ignore_errors=True)
     await trio.sleep(120)
     assert whole_files(b) == ["config.json", "weights.bin"] and entries(b) == [".version"] * 3
-    found = await b.peer.wait_for("models", "checkpoint-2/", version=1)
-    assert Path(found.path, "weights.bin").read_bytes() == trained(2, SIZE)
+    found = await b.peer.wait_for("models", "checkpoint-2/weights.bin", version=1)
+    assert Path(found.path).read_bytes() == trained(2, SIZE)
     for step in (3, 1):
         await a.peer.rollback("models", f"checkpoint-{step}/", 1)
         await trio.sleep(15)
