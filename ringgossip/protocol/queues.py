@@ -138,17 +138,12 @@ class Queues:
             if id_ in page.receipts and (before is None or page.record.attrs.published_at < 1000 * before)
         }
 
-    def taken(self, batch: Record) -> int:
-        """Return the bit set of the items that any inbox has had taken."""
-        taken = 0
-        for receipt in self.receipts(batch).values():
-            taken |= receipt.taken
-        return taken & all_items(batch)
-
-    def done(self, batch: Record, inboxes: Iterable[str]) -> int:
-        """Return the bit set of the items that are done, given the `inboxes` that count."""
-        receipts = self.receipts(batch)
-        done = self.taken(batch) if receipts else 0
+    def done(self, batch: Record, inboxes: Iterable[str], before: float | None = None) -> int:
+        """Return the bit set of the items that are done, given the `inboxes` that count. See `receipts`."""
+        receipts = self.receipts(batch, before)
+        done = 0
+        for receipt in receipts.values():
+            done |= receipt.taken & all_items(batch)
         for inbox in inboxes:
             receipt = receipts.get(inbox, Receipt())
             done &= receipt.taken | receipt.skipped

@@ -204,8 +204,13 @@ class QueueInbox:
         return not any(self._query.is_living(inbox, now) for inbox in others)
 
     def _taken_by_predecessors(self, batch: Record) -> int:
-        """Return the items that gone inboxes had taken before ours began. A living one has another job."""
-        taken = 0
+        """Return the items that were done before our inbox began, or that a gone one had taken by then.
+
+        What only a living inbox has taken is still ours, because that one has another job.
+        """
+        counting = self._queues.inboxes(self.kind, trio.current_time())
+        others = (inbox for inbox in counting if inbox != self._engine.core.name)
+        taken = self._queues.done(batch, others, before=self._began)
         for inbox, receipt in self._queues.receipts(batch, before=self._began).items():
             if not any(member.name == inbox and member.is_live for member in self._query.members()):
                 taken |= receipt.taken

@@ -344,6 +344,22 @@ async def test_name_that_is_used_again_does_not_wait_for_company(start, w, t):
         await trio.sleep(3)
 
 
+@on(w=WORKER, t=TRAINER, new=TRAINER)
+async def test_trainer_that_starts_beside_the_old_one_gets_no_item_that_is_done(start, w, t, new):
+    await new.stop()
+    shutil.rmtree(new.data)
+    await w.stop()
+    for name in "ab":
+        put(w, name)
+    await start(w)
+    await trio.sleep(2 * SOON)
+    take(t, "w/a")
+    await trio.sleep(SOON)
+    await start(new)
+    await trio.sleep(3 * SOON)
+    assert paths(new) == ["w/b"]
+
+
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_replaced_trainer_gets_what_only_the_evaluator_has_taken(tmp_path, is_renamed):
     @on(w=WORKER, t=TRAINER, e=TRAINER, new=TRAINER)
