@@ -9,6 +9,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, file_id, is_written_after, sequence_of
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import EARLIER
+from ringgossip.protocol.membership.node_metadata import DRAINED
 from ringgossip.protocol.peer.queries import Queries
 
 # A container is killed, and joins again at once. For this many seconds no member may suspect its old node.
@@ -24,10 +25,11 @@ def has_games(record: Record) -> bool:
 
 
 def is_gone(query: Queries, node: str) -> bool:
-    """Return whether a node is no running member."""
+    """Return whether a node is no running member, or has drained and only waits to be switched off."""
     peer = query.peer_named(node)
     member = None if peer is None else query.member(peer)
-    return node != query.name and (member is None or not member.is_live)
+    has_left = member is None or not member.is_live or DRAINED in member.facts.abilities
+    return node != query.name and has_left
 
 
 def are_by_token(query: Queries, *signers: PeerId) -> bool:

@@ -19,7 +19,7 @@ from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.redundancy import backup_copies
 from tests.helpers.old_formats import as_format_2
-from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, games_in, play
+from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, games_in, play, rsync
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose, replace_player
 from tests.helpers.virtual.scenarios import on, problems, tree
 from tests.helpers.waiting import until_async
@@ -532,6 +532,23 @@ def test_restored_trainer_gets_the_lost_games_of_a_file_that_it_no_longer_writes
         await start(a)
         await finds(b, *OLD, "later")
         await finds(a, *OLD, "later")
+
+    story(tmp_path)
+
+
+# --- a move to another machine --------------------------------------------------------------------
+
+
+@each_format
+def test_move_from_a_drained_player_whose_peer_stays_up_doubles_no_game(tmp_path, name):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.peer.drain()
+        rsync(path, c)
+        play(c, name, "new")
+        await finds(a, *OLD, "new")
 
     story(tmp_path)
 
