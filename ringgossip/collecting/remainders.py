@@ -1,24 +1,35 @@
 """Write a remainder (`content/successions.py`): the games of an earlier file that its heir lacks.
 
 Unlike an extract, programs read it. So it has the format of its source, and only whole games.
+
+Equal rows are not always the same game: two players both write `{"winner": 1}`. Where rows repeat, only the
+games count with which both files begin, and only if that beginning is too varied to be equal by chance.
 """
 
 import json
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from enum import Enum, auto
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
 from ringgossip.collecting.containment import lacking_games
 from ringgossip.collecting.extracting import open_versions, write_extract, write_games
 from ringgossip.collecting.extracting_lines import lacking_lines, lines_of
+from ringgossip.collecting.games import Shape, quoted, read_shape
 from ringgossip.errors import OperationFailed
 
 _MIN_DISTINCT = 0.9  # of the lines. If more are repeated, as `{"winner": 1}` is, equal lines prove nothing.
+_MIN_PHRASES = 24  # About 150 random winners have as many, and so have two random ids.
+_MIN_ROWS = 16
+_HEAD_ROWS = 1024
+_ROW_BYTES = 4096  # from each end of a longer row
 
 
 class Lacks(Enum):
@@ -30,48 +41,138 @@ class Lacks(Enum):
 
 
 def write_database_remainder(
-    earlier: Path, heir: Path, target: Path, *, room: int, stop: Callable[[], bool]
+    earlier: Path, heir: Path, target: Path, *, room: int, stop: Callable[[], bool], rows_repeat: bool = False
 ) -> Lacks:
     """Compare two databases. Raises `OperationFailed` and `sqlite3.Error`."""
     with open_versions(earlier, heir, stop) as database:
         counts = lacking_games(database, heir)
-        if counts is None:  # Its schema does not tell the games apart.
-            lacking = write_extract(database, target, max_bytes=2**63, room=room)
-            return Lacks.SOME if lacking else Lacks.NONE
+        shape = read_shape(database, "games")
+        if counts is None or isinstance(shape, str):  # Its schema does not tell the games apart.
+            if not write_extract(database, target, max_bytes=2**63, room=room):
+                return Lacks.NONE
+            return Lacks.ALL if rows_repeat else Lacks.SOME
         lacking, total = counts
-        if lacking in (0, total):
-            return Lacks.ALL if lacking else Lacks.NONE
+        if lacking and rows_repeat:
+            _plan_all_after_fork(database, shape)
+        common = _common_rows(database, shape)
+        if not lacking:
+            return Lacks.ALL if rows_repeat and _is_trivial(common) else Lacks.NONE
+        if lacking == total or (rows_repeat and not _is_varied(common)):
+            return Lacks.ALL
         write_games(database, target, room=room)
     return Lacks.SOME
+
+
+def _plan_all_after_fork(database: sqlite3.Connection, shape: Shape) -> None:
+    """Add every game to `temp.plan` that is stored after one of those that it has."""
+    link, games = quoted(shape.root.link), "main.games NOT INDEXED"
+    with closing(database.execute(f"SELECT {link} IN temp.plan FROM {games}")) as rows:
+        fork = next((number for number, (is_lacking,) in enumerate(rows) if is_lacking), 0)
+    database.execute(f"INSERT OR IGNORE INTO temp.plan SELECT {link} FROM {games} LIMIT -1 OFFSET {fork}")
+
+
+def _common_rows(database: sqlite3.Connection, shape: Shape) -> list[bytes]:
+    """Return the first rows of the games that are not in `temp.plan`, without their running numbers."""
+    common = []
+    for table in (shape.root, *(child for child in shape.children if not child.parent)):
+        link = quoted(table.link)
+        values = [
+            f"CASE typeof({link}) WHEN 'integer' THEN '' ELSE {link} END",
+            *map(quoted, table.carried()),
+        ]
+        columns = ", ".join(f"substr(CAST({value} AS BLOB), -{_ROW_BYTES})" for value in values)
+        query = f"SELECT {columns} FROM main.{quoted(table.name)} WHERE {link} NOT IN temp.plan"
+        with closing(database.execute(query)) as rows:
+            common += _head(b",".join(value or b"" for value in row) for row in rows)
+    return common
 
 
 def write_lines_remainder(
     earlier: BinaryIO, heir: BinaryIO, target: Path, *, room: int, stop: Callable[[], bool]
 ) -> Lacks:
     """Compare two files of JSON Lines. A header that both have is no game, and is kept."""
-    if _begins_with(heir, earlier):
-        return Lacks.NONE
     header = _header(earlier)
     header = header if header == _header(heir) else b""
-    earlier.seek(len(header))
-    heir.seek(len(header))
-    lacking = 0
-    with closing(sqlite3.connect("")) as hashes, target.open("wb") as remainder:
+
+    def games(file: BinaryIO) -> Iterator[bytes]:
+        file.seek(len(header))
+        return lines_of(file, stop)
+
+    common = _head(_common_lines(earlier, heir, stop))
+    rows_repeat = _repeat(_head(games(earlier))) or _repeat(_head(games(heir)))
+    if _begins_with(heir, earlier):
+        return Lacks.ALL if rows_repeat and _is_trivial(common) else Lacks.NONE
+    with closing(sqlite3.connect("")) as hashes:
+        lacking = (line for _, line in lacking_lines(hashes, games(earlier), games(heir)))
+        size = _write_lines(target, header, lacking, room)
+        [distinct] = hashes.execute("SELECT count(*) FROM unpaired").fetchone()
+    if rows_repeat or distinct < _MIN_DISTINCT * sum(1 for _ in games(heir)):
+        if not _is_varied(common):
+            return Lacks.ALL
+        earlier.seek(sum(map(len, _common_lines(earlier, heir, stop))))
+        size = _write_lines(target, header, lines_of(earlier, stop), room)
+    if size == len(header):
+        return Lacks.NONE
+    return Lacks.SOME if size < os.fstat(earlier.fileno()).st_size else Lacks.ALL
+
+
+def _write_lines(target: Path, header: bytes, lines: Iterable[bytes], room: int) -> int:
+    """Return the size of the new file."""
+    with target.open("wb") as remainder:
         size = remainder.write(header)
-        for _, line in lacking_lines(hashes, lines_of(earlier, stop), lines_of(heir, stop)):
-            lacking += 1
+        for line in lines:
             size += remainder.write(line)
             if size > room:
                 raise OperationFailed("the disk has no room for the lines that only it has")
-        [distinct] = hashes.execute("SELECT count(*) FROM unpaired").fetchone()
-    if not lacking:
-        return Lacks.NONE
-    heir.seek(len(header))
-    are_distinct = distinct >= _MIN_DISTINCT * sum(1 for _ in lines_of(heir, stop))
-    return Lacks.SOME if are_distinct and size < os.fstat(earlier.fileno()).st_size else Lacks.ALL
+    return size
+
+
+def _common_lines(earlier: BinaryIO, heir: BinaryIO, stop: Callable[[], bool]) -> Iterator[bytes]:
+    """Yield the lines with which both files begin."""
+    earlier.seek(0)
+    heir.seek(0)
+    for line, other in zip(lines_of(earlier, stop), lines_of(heir, stop), strict=False):
+        if line != other:
+            return
+        yield line
+
+
+def _head(rows: Iterable[bytes]) -> list[bytes]:
+    return [row[:_ROW_BYTES] + row[_ROW_BYTES:][-_ROW_BYTES:] for row in islice(rows, _HEAD_ROWS)]
+
+
+def _repeat(rows: list[bytes]) -> bool:
+    return len(set(rows)) < _MIN_DISTINCT * len(rows)
+
+
+def _is_trivial(rows: list[bytes]) -> bool:
+    """Return whether a later player may have written all rows of a file again by chance."""
+    return len(rows) < _MIN_ROWS or len(set(rows)) == 1
+
+
+def _is_varied(rows: list[bytes]) -> bool:
+    """Return whether two unrelated players cannot both have written these rows.
+
+    Length proves nothing: a program may write winners 1 and 2 in turn. So this counts *phrases*, each the
+    shortest text that has not occurred before (Lempel-Ziv complexity). The first two rows do not count,
+    because all players have the same header and the same keys.
+    """
+    text = b"".join(rows)
+
+    def is_new(start: int, end: int) -> bool:
+        return text.find(text[start:end], 0, end - 1) < 0
+
+    start = sum(map(len, rows[:2]))
+    for _ in range(_MIN_PHRASES):
+        start = bisect_left(range(len(text) + 1), True, start + 1, key=partial(is_new, start))
+        if start > len(text):
+            return False
+    return True
 
 
 def _begins_with(file: BinaryIO, start: BinaryIO) -> bool:
+    file.seek(0)
+    start.seek(0)
     while block := start.read(1 << 20):
         if file.read(len(block)) != block:
             return False

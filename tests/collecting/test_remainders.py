@@ -3,12 +3,14 @@
 import io
 import sqlite3
 from contextlib import closing
+from random import Random
 
 import pytest
 
 from ringgossip.collecting.remainders import Lacks, write_database_remainder, write_lines_remainder
 
 LIMITS = {"room": 1 << 30, "stop": lambda: False}
+WINNERS = "".join(Random(0).choices("12", k=300))
 SCHEMA = """
 CREATE TABLE schema_metadata(version); INSERT INTO schema_metadata VALUES(18);
 CREATE TABLE games(game_id INTEGER PRIMARY KEY, game_status, quality);
@@ -40,6 +42,23 @@ def test_remainder_has_the_game_whose_id_was_used_again_but_none_that_was_edited
         assert remainder.execute("SELECT * FROM schema_metadata").fetchall() == [(18,)]
 
 
+@pytest.mark.parametrize(
+    ("common", "lacks"),
+    [(WINNERS, Lacks.SOME), (WINNERS[:20], Lacks.ALL), ("12" * 900, Lacks.ALL)],
+    ids=["long", "short", "regular"],
+)
+def test_rows_that_repeat_count_only_within_a_varied_common_beginning(tmp_path, common, lacks):
+    for name, winners in (("earlier", f"{common}121"), ("heir", f"{common}221")):
+        with closing(sqlite3.connect(tmp_path / name)) as file, file:
+            file.execute("CREATE TABLE games(game_id INTEGER PRIMARY KEY, winner)")
+            file.executemany("INSERT INTO games VALUES(NULL, ?)", winners)
+    paths = (tmp_path / name for name in ("earlier", "heir", "out"))
+    assert write_database_remainder(*paths, rows_repeat=True, **LIMITS) is lacks
+    if lacks is Lacks.SOME:
+        with closing(sqlite3.connect(tmp_path / "out")) as remainder:
+            assert remainder.execute("SELECT * FROM games").fetchall() == [(301, "1"), (302, "2"), (303, "1")]
+
+
 def lines(text):
     return b"".join(b'{"schema": 1}\n' if game == "#" else b'{"id": "%s"}\n' % game.encode() for game in text)
 
@@ -53,6 +72,14 @@ def lines(text):
         ("#abc", "#ax", Lacks.SOME, "#bc"),
         ("#ab", "#xy", Lacks.ALL, None),
         ("abab", "aab", Lacks.ALL, None),
+        ("abab", "bbaab", Lacks.ALL, None),
+        ("abab", "a", Lacks.ALL, None),
+        ("a" * 16, "a" * 18, Lacks.ALL, None),
+        ("a", "abab", Lacks.ALL, None),
+        ("ab" * 8, "ab" * 9, Lacks.NONE, None),
+        pytest.param(f"#{WINNERS}121", f"#{WINNERS}221", Lacks.SOME, "#121", id="long beginning"),
+        pytest.param(f"{WINNERS[:20]}121", f"{WINNERS[:20]}221", Lacks.ALL, None, id="short beginning"),
+        pytest.param("12" * 900 + "1", "12" * 900 + "2", Lacks.ALL, None, id="regular beginning"),
     ],
 )
 def test_lines_that_only_the_earlier_file_has(tmp_path, earlier, heir, lacks, remainder):

@@ -85,11 +85,13 @@ class Decider:
         stop = self._engine.copies.stop.is_set
         if old.record.is_jsonl:
             return write_lines_remainder(old.opened, new.opened, target, room=room, stop=stop)
-        sample = games_in(old.path, is_jsonl=False)
-        if not overlap(sample, games_in(new.path, is_jsonl=False), is_same_name=True):
+        samples = [games_in(file.path, is_jsonl=False) for file in (old, new)]
+        if not overlap(*samples, is_same_name=True):
             return Lacks.ALL  # That spares reading an unrelated file.
-        lacks = write_database_remainder(old.path, new.path, target, room=room, stop=stop)
-        return lacks if lacks is Lacks.NONE or sample.are_distinct else Lacks.ALL
+        rows_repeat = not all(sample.are_distinct for sample in samples)
+        return write_database_remainder(
+            old.path, new.path, target, room=room, stop=stop, rows_repeat=rows_repeat
+        )
 
     async def _sign(self, earlier: Record, heir: Record, lacks: Lacks, file: Path, attempt: int) -> None:
         engine = self._engine

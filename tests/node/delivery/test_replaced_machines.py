@@ -65,6 +65,22 @@ async def restore(machine):
         shutil.copytree(f"{folder}.snapshot", folder, symlinks=True)
 
 
+def record_winners(machine, name, winners):
+    """Add games that differ in nothing but their winners and, in a database, their running numbers."""
+    if name.endswith(".jsonl"):
+        play(machine, name, *winners)
+        return
+    (machine.work / "games").mkdir(parents=True, exist_ok=True)
+    with closing(sqlite3.connect(machine.work / "games" / name)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY, game_status, winner)")
+        database.executemany("INSERT INTO games VALUES(NULL, 'completed', ?)", zip(winners))
+
+
+async def finds_so_many(machine, count):
+    await trio.sleep(45)
+    assert games(machine).total() == count, files(machine)
+
+
 def remainders(machine):
     return [artifact for artifact in machine.peer.artifacts("games") if ".earlier-" in artifact.name]
 
@@ -449,6 +465,38 @@ def test_games_that_a_restored_player_has_lost_get_a_file_of_their_own(tmp_path,
         play(b, name, "new")
         await finds(a, *OLD, "later", "last", "new")
         assert games_in(a.work / "games/b" / name) == [*OLD, "new"]
+
+    story(tmp_path)
+
+
+@each_format
+def test_restored_player_whose_rows_repeat_doubles_no_game(tmp_path, name):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        record_winners(b, name, Random(0).choices("12", k=300))
+        await finds_so_many(a, 300)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await start(b)
+        record_winners(b, name, "112")
+        await finds_so_many(a, 303)
+        await restore(b)
+        record_winners(b, name, "212")
+        await start(b)
+        await finds_so_many(a, 306)
+
+    story(tmp_path)
+
+
+@each_format
+def test_later_player_that_repeats_the_same_row_hides_no_game(tmp_path, name):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        record_winners(b, name, "1" * 300)
+        await finds_so_many(a, 300)
+        await b.stop(cleanly=True)
+        record_winners(c, name, "1" * 400)
+        await finds_so_many(a, 700)
 
     story(tmp_path)
 
