@@ -4,6 +4,7 @@ Unlike an extract, programs read it. So it has the format of its source, and onl
 
 Equal rows are not always the same game: two players both write `{"winner": 1}`. Where rows repeat, only the
 games count with which both files begin, and only if that beginning is too varied to be equal by chance.
+With `needs_proof`, the records give no reason to expect common games, so any file needs such a beginning.
 """
 
 import json
@@ -22,7 +23,7 @@ from typing import BinaryIO
 from ringgossip.collecting.containment import lacking_games
 from ringgossip.collecting.extracting import open_versions, write_extract, write_games
 from ringgossip.collecting.extracting_lines import lacking_lines, lines_of
-from ringgossip.collecting.games import Shape, quoted, read_shape
+from ringgossip.collecting.games import Shape, moves_of, quoted, read_shape
 from ringgossip.errors import OperationFailed
 
 _MIN_DISTINCT = 0.9  # of the lines. If more are repeated, as `{"winner": 1}` is, equal lines prove nothing.
@@ -41,20 +42,31 @@ class Lacks(Enum):
 
 
 def write_database_remainder(
-    earlier: Path, heir: Path, target: Path, *, room: int, stop: Callable[[], bool], rows_repeat: bool = False
+    earlier: Path,
+    heir: Path,
+    target: Path,
+    *,
+    room: int,
+    stop: Callable[[], bool],
+    rows_repeat: bool = False,
+    needs_proof: bool = False,
 ) -> Lacks:
     """Compare two databases. Raises `OperationFailed` and `sqlite3.Error`."""
     with open_versions(earlier, heir, stop) as database:
         counts = lacking_games(database, heir)
         shape = read_shape(database, "games")
         if counts is None or isinstance(shape, str):  # Its schema does not tell the games apart.
+            if needs_proof:
+                return Lacks.ALL
             if not write_extract(database, target, max_bytes=2**63, room=room):
                 return Lacks.NONE
             return Lacks.ALL if rows_repeat else Lacks.SOME
         lacking, total = counts
-        if lacking and rows_repeat:
+        if lacking and (rows_repeat or (needs_proof and moves_of(shape) is None)):
             _plan_all_after_fork(database, shape)
         common = _common_rows(database, shape)
+        if needs_proof and not _is_varied(common):
+            return Lacks.ALL
         if not lacking:
             return Lacks.ALL if rows_repeat and _is_trivial(common) else Lacks.NONE
         if lacking == total or (rows_repeat and not _is_varied(common)):
@@ -88,7 +100,13 @@ def _common_rows(database: sqlite3.Connection, shape: Shape) -> list[bytes]:
 
 
 def write_lines_remainder(
-    earlier: BinaryIO, heir: BinaryIO, target: Path, *, room: int, stop: Callable[[], bool]
+    earlier: BinaryIO,
+    heir: BinaryIO,
+    target: Path,
+    *,
+    room: int,
+    stop: Callable[[], bool],
+    needs_proof: bool = False,
 ) -> Lacks:
     """Compare two files of JSON Lines. A header that both have is no game, and is kept."""
     header = _header(earlier)
@@ -99,6 +117,8 @@ def write_lines_remainder(
         return lines_of(file, stop)
 
     common = _head(_common_lines(earlier, heir, stop))
+    if needs_proof and not _is_varied(common):
+        return Lacks.ALL
     rows_repeat = _repeat(_head(games(earlier))) or _repeat(_head(games(heir)))
     if _begins_with(heir, earlier):
         return Lacks.ALL if rows_repeat and _is_trivial(common) else Lacks.NONE
@@ -106,7 +126,7 @@ def write_lines_remainder(
         lacking = (line for _, line in lacking_lines(hashes, games(earlier), games(heir)))
         size = _write_lines(target, header, lacking, room)
         [distinct] = hashes.execute("SELECT count(*) FROM unpaired").fetchone()
-    if rows_repeat or distinct < _MIN_DISTINCT * sum(1 for _ in games(heir)):
+    if needs_proof or rows_repeat or distinct < _MIN_DISTINCT * sum(1 for _ in games(heir)):
         if not _is_varied(common):
             return Lacks.ALL
         earlier.seek(sum(map(len, _common_lines(earlier, heir, stop))))

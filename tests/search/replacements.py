@@ -236,7 +236,19 @@ class _Drawing:
         if self._chance(0.3):
             self._now += _JOINING + 5
             self._step("mount_late", self._choice("abc"), seconds=self._choice((5, 40)))
+        if self._chance(0.25):
+            self._restore_after_rotation(self._choice("bc"))
         return self._story([self._host(name, role) for name, role in roles.items()])
+
+    def _restore_after_rotation(self, host: str) -> None:
+        path = Path(self._choice((DATABASE, self._lines))).with_stem("rotated")
+        record = "record", {"name": str(path), "games": 40}
+        rotation = "move", {"path": str(path), "to": str(path.with_stem("done"))}
+        back_up, restore = ((word, {"seconds": 1}) for word in ("back_up", "restore"))
+        self._now += _JOINING
+        for word, keys in record, back_up, record, rotation, record, restore, record:
+            self._now += _SENDING + 5
+            self._step(word, host, **keys)
 
     def keepers(self) -> Data:
         """Let three trainers share a player's old games, and lose two of them in turn."""

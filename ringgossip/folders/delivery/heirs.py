@@ -66,6 +66,17 @@ def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
     return pairs
 
 
+def follows_loss(record: Record) -> bool:
+    """Return whether a file was begun over versions that its author had lost, and not under a new name."""
+    _, first_run_at = record.attrs.runs[-1]
+    return record.attrs.began_at > first_run_at
+
+
+def needs_proof(query: Queries, earlier: Record, heir: Record) -> bool:
+    """Return whether two artifacts may well be the files of programs that have run side by side."""
+    return heir.key != earlier.key and decision_in(earlier) is None and heir.store == earlier.store
+
+
 def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
     """Return whether a file of another artifact may be the heir of `earlier`, once that author is gone."""
     if heir.key == earlier.key or heir.is_jsonl != earlier.is_jsonl or decision_in(heir) is not None:
@@ -73,8 +84,8 @@ def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
     since = query.successions.heir_since(heir)
     if decision := decision_in(earlier):
         return since >= decision.heir_began_at and _may_have_played(query, earlier, heir)
-    if heir.store == earlier.store:
-        return False  # One data folder has published both, so no file was lost.
+    if heir.store == earlier.store and not follows_loss(heir):
+        return False  # One data folder has published both, and was not restored, so no file was lost.
     is_later = since > earlier.attrs.began_at and not is_written_after(earlier, since + _CLOCK_DOUBT)
     return is_later and _may_have_played(query, earlier, heir)
 

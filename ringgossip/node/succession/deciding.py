@@ -17,6 +17,7 @@ from ringgossip.collecting.remainders import (
 )
 from ringgossip.content.record import EPOCH, Record, Scalar, without_epoch
 from ringgossip.content.successions import DECISION, decide, digest, file_id
+from ringgossip.folders.delivery.heirs import needs_proof
 from ringgossip.node.engine import Engine
 from ringgossip.node.extracting import OpenVersion, read_verified, watched
 from ringgossip.node.publisher import Publication, Publisher
@@ -51,7 +52,8 @@ class Decider:
         engine.core.retain(heir, is_retained=True)
         try:
             intact = [record for record in (earlier, heir) if self._query.holds(record)]
-            read = partial(self._compare, earlier, heir if compares else None, target)
+            is_strict = needs_proof(self._query, earlier, heir)
+            read = partial(self._compare, earlier, heir if compares else None, target, is_strict)
             lacks = await read_verified(engine, intact, read)
             if lacks is Lacks.ALL and earlier.key != heir.key:
                 return False
@@ -65,7 +67,7 @@ class Decider:
                 partial(target.unlink, missing_ok=True), lambda _: None, lambda _: None
             )
 
-    def _compare(self, earlier: Record, heir: Record | None, target: Path) -> Lacks:
+    def _compare(self, earlier: Record, heir: Record | None, target: Path, is_strict: bool) -> Lacks:
         """Write the remainder, if one is needed. Blocks."""
         target.unlink(missing_ok=True)
         room = free_bytes(self._store.data) // 2
@@ -74,23 +76,27 @@ class Decider:
             lacks = Lacks.ALL
             if heir is not None and heir.is_jsonl == earlier.is_jsonl:
                 with watched(self._store, heir) as new:
-                    lacks = self._write_lacking(old, new, target, room)
+                    lacks = self._write_lacking(old, new, target, room, is_strict)
                     for file in (old, new):
                         file.require(file.path.stat())  # So SQLite has opened the files that we watch.
             if lacks is Lacks.ALL and (heir is None or heir.key == earlier.key):
                 copy_whole(old.opened, b"" if changed else self._store.header_of(earlier), target, room=room)
         return lacks
 
-    def _write_lacking(self, old: OpenVersion, new: OpenVersion, target: Path, room: int) -> Lacks:
+    def _write_lacking(
+        self, old: OpenVersion, new: OpenVersion, target: Path, room: int, is_strict: bool
+    ) -> Lacks:
         stop = self._engine.copies.stop.is_set
         if old.record.is_jsonl:
-            return write_lines_remainder(old.opened, new.opened, target, room=room, stop=stop)
+            return write_lines_remainder(
+                old.opened, new.opened, target, room=room, stop=stop, needs_proof=is_strict
+            )
         samples = [games_in(file.path, is_jsonl=False) for file in (old, new)]
         if not overlap(*samples, is_same_name=True):
             return Lacks.ALL  # That spares reading an unrelated file.
         rows_repeat = not all(sample.are_distinct for sample in samples)
         return write_database_remainder(
-            old.path, new.path, target, room=room, stop=stop, rows_repeat=rows_repeat
+            old.path, new.path, target, room=room, stop=stop, rows_repeat=rows_repeat, needs_proof=is_strict
         )
 
     async def _sign(self, earlier: Record, heir: Record, lacks: Lacks, file: Path, attempt: int) -> None:

@@ -24,6 +24,7 @@ from ringgossip.errors import RinggossipError
 from ringgossip.events import ArtifactCompleted, Event
 from ringgossip.folders.delivery.heirs import (
     files_named,
+    follows_loss,
     has_games,
     is_gone,
     left_behind,
@@ -322,10 +323,16 @@ class Succession:
         self._dirty |= {
             record.name: None for record in query.predecessors() if self._same_key_pairs(record.key)
         }
+        # A snapshot has the id of its data folder. Any file from before its restore may be lost.
+        restored = sorted((record.attrs.began_at, record.origin) for record in held if follows_loss(record))
+        restored_at = {node: time for time, node in restored}
         lost = [
             record
             for record in held
-            if record.origin in gone or record.store != stores[record.origin] or decision_in(record)
+            if record.origin in gone
+            or record.store != stores[record.origin]
+            or decision_in(record)
+            or record.attrs.published_at < restored_at.get(record.origin, 0)
         ]
         orphans = [
             record for record in lost[-_MAX_SCANNED:] if has_games(record) and not query.is_replaced(record)

@@ -501,6 +501,31 @@ def test_later_player_that_repeats_the_same_row_hides_no_game(tmp_path, name):
     story(tmp_path)
 
 
+@each_format
+@pytest.mark.parametrize("plays_after", [0, 10], ids=["unaware", "after hearing of its later version"])
+def test_player_that_goes_back_to_before_a_rotation_doubles_no_game(tmp_path, name, plays_after):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await start(b)
+        play(b, name, "later")
+        await finds(a, *OLD, "later")
+        path.rename(path.with_stem("done"))
+        await until_async(lambda: files(a) == [f"b/done{path.suffix}"])
+        play(b, name, "next")
+        await finds(a, *OLD, "later", "next")
+        await restore(b)
+        await start(b)
+        await trio.sleep(plays_after)
+        play(b, name, "new")
+        await finds(a, *OLD, "later", "next", "new")
+
+    story(tmp_path)
+
+
 @pytest.mark.parametrize("unaware", [1, 2, 3], ids=["below", "tied with", "past"])
 def test_player_that_is_restored_twice_from_one_snapshot_doubles_no_game(tmp_path, unaware):
     """It publishes some versions before it hears of those from after the first restore."""
