@@ -74,7 +74,13 @@ def follows_loss(record: Record) -> bool:
 
 def needs_proof(query: Queries, earlier: Record, heir: Record) -> bool:
     """Return whether two artifacts may well be the files of programs that have run side by side."""
-    return heir.key != earlier.key and decision_in(earlier) is None and heir.store == earlier.store
+    if heir.key == earlier.key or decision_in(earlier) is not None:
+        return False
+    return heir.store == earlier.store or _has_run_beside(query, earlier, heir)
+
+
+def _has_run_beside(query: Queries, earlier: Record, heir: Record) -> bool:
+    return is_written_after(earlier, query.successions.heir_since(heir) + _CLOCK_DOUBT)
 
 
 def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
@@ -86,8 +92,12 @@ def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
         return since >= decision.heir_began_at and _may_have_played(query, earlier, heir)
     if heir.store == earlier.store and not follows_loss(heir):
         return False  # One data folder has published both, and was not restored, so no file was lost.
-    is_later = since > earlier.attrs.began_at and not is_written_after(earlier, since + _CLOCK_DOUBT)
-    return is_later and _may_have_played(query, earlier, heir)
+    if not _has_run_beside(query, earlier, heir):
+        return since > earlier.attrs.began_at and _may_have_played(query, earlier, heir)
+    # A user copies a player's games to a new machine, and the old one plays a little longer. The order by
+    # `heir_since` keeps two such files from becoming each other's heirs, which would hide both.
+    are_workers = query.is_by_worker(earlier) and query.is_by_worker(heir)
+    return are_workers and is_gone(query, earlier.origin) and since > query.successions.heir_since(earlier)
 
 
 def _may_have_played(query: Queries, earlier: Record, heir: Record) -> bool:

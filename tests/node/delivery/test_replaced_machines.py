@@ -626,6 +626,47 @@ def test_move_from_a_drained_player_whose_peer_stays_up_doubles_no_game(tmp_path
     story(tmp_path)
 
 
+@each_format
+@pytest.mark.parametrize("plays_while_drained", [False, True])
+def test_move_doubles_no_game_once_the_old_player_has_left(tmp_path, name, plays_while_drained):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        old = [Random(number).randbytes(16).hex() for number in range(10)]
+        path = play(b, name, *old)
+        await finds(a, *old)
+        rsync(path, c)
+        play(c, name, "new")
+        await trio.sleep(20)
+        play(b, name, "late")
+        await b.peer.drain()
+        if plays_while_drained:
+            await finds(a, *old, "new", "late")
+            old.append("last")
+            play(b, name, "last")
+            await b.peer.drain()
+        await b.stop(cleanly=True)
+        await finds(a, *old, "new", "late")
+
+    story(tmp_path)
+
+
+@each_format
+def test_players_that_ran_side_by_side_keep_games_that_are_equal_by_chance(tmp_path, name):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        play(b, name, "game-1")
+        await trio.sleep(10)
+        play(c, name, "game-1", "game-2", "game-3")
+        await trio.sleep(20)
+        play(b, name, "game-2")
+        await b.peer.drain()
+        await b.stop(cleanly=True)
+        await trio.sleep(60)
+        await finds(a, "game-1", "game-2", "game-1", "game-2", "game-3")
+
+    story(tmp_path)
+
+
 # --- a replacement's own name ---------------------------------------------------------------------
 
 
