@@ -526,6 +526,28 @@ def test_player_that_goes_back_to_before_a_rotation_doubles_no_game(tmp_path, na
     story(tmp_path)
 
 
+@each_format
+@pytest.mark.parametrize("keeps_data_folder", [True, False])
+def test_restored_games_folder_counts_as_truncated_unless_the_data_folder_goes_too(
+    tmp_path, name, keeps_data_folder
+):
+    @on(a=FIRST, b=JOINED)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        snapshot = path.read_bytes()
+        play(b, name, "later", "last")
+        await finds(a, *OLD, "later", "last")
+        await b.stop(cleanly=True)
+        path.write_bytes(snapshot)
+        play(b, name, "new", "newer")
+        if not keeps_data_folder:
+            shutil.rmtree(b.data)
+        await start(b)
+        await finds(a, *OLD, "new", "newer", *([] if keeps_data_folder else ["later", "last"]))
+
+    story(tmp_path)
+
+
 @pytest.mark.parametrize("unaware", [1, 2, 3], ids=["below", "tied with", "past"])
 def test_player_that_is_restored_twice_from_one_snapshot_doubles_no_game(tmp_path, unaware):
     """It publishes some versions before it hears of those from after the first restore."""
