@@ -12,11 +12,12 @@ import os
 import shutil
 import sqlite3
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import islice
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import BinaryIO
 
@@ -28,7 +29,7 @@ from ringgossip.errors import OperationFailed
 
 _MIN_DISTINCT = 0.9  # of the lines. If more are repeated, as `{"winner": 1}` is, equal lines prove nothing.
 _MIN_PHRASES = 24  # About 150 random winners have as many, and so have two random ids.
-_MIN_ROWS = 16
+_CHANCE_ROWS = 16  # So many rows that repeat may be equal by chance, also right after a fork.
 _HEAD_ROWS = 1024
 _ROW_BYTES = 4096  # from each end of a longer row
 
@@ -63,7 +64,7 @@ def write_database_remainder(
             return Lacks.ALL if rows_repeat else Lacks.SOME
         lacking, total = counts
         if lacking and (rows_repeat or (needs_proof and moves_of(shape) is None)):
-            _plan_all_after_fork(database, shape)
+            _plan_all_after_fork(database, shape, margin=_CHANCE_ROWS if rows_repeat else 0)
         common = _common_rows(database, shape)
         if needs_proof and not _is_varied(common):
             return Lacks.ALL
@@ -75,12 +76,13 @@ def write_database_remainder(
     return Lacks.SOME
 
 
-def _plan_all_after_fork(database: sqlite3.Connection, shape: Shape) -> None:
-    """Add every game to `temp.plan` that is stored after one of those that it has."""
+def _plan_all_after_fork(database: sqlite3.Connection, shape: Shape, *, margin: int) -> None:
+    """Add to `temp.plan` all games that are stored after its first one, and `margin` games before that."""
     link, games = quoted(shape.root.link), "main.games NOT INDEXED"
     with closing(database.execute(f"SELECT {link} IN temp.plan FROM {games}")) as rows:
         fork = next((number for number, (is_lacking,) in enumerate(rows) if is_lacking), 0)
-    database.execute(f"INSERT OR IGNORE INTO temp.plan SELECT {link} FROM {games} LIMIT -1 OFFSET {fork}")
+    later = f"SELECT {link} FROM {games} LIMIT -1 OFFSET {max(0, fork - margin)}"
+    database.execute(f"INSERT OR IGNORE INTO temp.plan {later}")
 
 
 def _common_rows(database: sqlite3.Connection, shape: Shape) -> list[bytes]:
@@ -126,10 +128,12 @@ def write_lines_remainder(
         lacking = (line for _, line in lacking_lines(hashes, games(earlier), games(heir)))
         size = _write_lines(target, header, lacking, room)
         [distinct] = hashes.execute("SELECT count(*) FROM unpaired").fetchone()
-    if needs_proof or rows_repeat or distinct < _MIN_DISTINCT * sum(1 for _ in games(heir)):
+    rows_repeat = rows_repeat or distinct < _MIN_DISTINCT * sum(1 for _ in games(heir))
+    if needs_proof or rows_repeat:
         if not _is_varied(common):
             return Lacks.ALL
-        earlier.seek(sum(map(len, _common_lines(earlier, heir, stop))))
+        ends = accumulate(map(len, _common_lines(earlier, heir, stop)))
+        earlier.seek(deque(ends, maxlen=1 + (_CHANCE_ROWS if rows_repeat else 0))[0])
         size = _write_lines(target, header, lines_of(earlier, stop), room)
     if size == len(header):
         return Lacks.NONE
@@ -167,7 +171,7 @@ def _repeat(rows: list[bytes]) -> bool:
 
 def _is_trivial(rows: list[bytes]) -> bool:
     """Return whether a later player may have written all rows of a file again by chance."""
-    return len(rows) < _MIN_ROWS or len(set(rows)) == 1
+    return len(rows) < _CHANCE_ROWS or len(set(rows)) == 1
 
 
 def _is_varied(rows: list[bytes]) -> bool:

@@ -56,7 +56,10 @@ def test_rows_that_repeat_count_only_within_a_varied_common_beginning(tmp_path, 
     assert write_database_remainder(*paths, rows_repeat=True, **LIMITS) is lacks
     if lacks is Lacks.SOME:
         with closing(sqlite3.connect(tmp_path / "out")) as remainder:
-            assert remainder.execute("SELECT * FROM games").fetchall() == [(301, "1"), (302, "2"), (303, "1")]
+            assert (
+                remainder.execute("SELECT * FROM games").fetchall()
+                == list(enumerate(f"{common}121", 1))[-19:]
+            )
 
 
 def lines(text):
@@ -77,7 +80,9 @@ def lines(text):
         ("a" * 16, "a" * 18, Lacks.ALL, None),
         ("a", "abab", Lacks.ALL, None),
         ("ab" * 8, "ab" * 9, Lacks.NONE, None),
-        pytest.param(f"#{WINNERS}121", f"#{WINNERS}221", Lacks.SOME, "#121", id="long beginning"),
+        pytest.param(
+            f"#{WINNERS}121", f"#{WINNERS}221", Lacks.SOME, f"#{WINNERS[-16:]}121", id="long beginning"
+        ),
         pytest.param(f"{WINNERS[:20]}121", f"{WINNERS[:20]}221", Lacks.ALL, None, id="short beginning"),
         pytest.param("12" * 900 + "1", "12" * 900 + "2", Lacks.ALL, None, id="regular beginning"),
     ],

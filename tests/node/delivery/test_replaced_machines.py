@@ -470,7 +470,7 @@ def test_games_that_a_restored_player_has_lost_get_a_file_of_their_own(tmp_path,
 
 
 @each_format
-def test_restored_player_whose_rows_repeat_doubles_no_game(tmp_path, name):
+def test_restored_player_whose_rows_repeat_doubles_only_those_in_doubt(tmp_path, name):
     @on(a=READER, b=PLAIN_PLAYER)
     async def story(start, a, b):
         record_winners(b, name, Random(0).choices("12", k=300))
@@ -481,9 +481,9 @@ def test_restored_player_whose_rows_repeat_doubles_no_game(tmp_path, name):
         record_winners(b, name, "112")
         await finds_so_many(a, 303)
         await restore(b)
-        record_winners(b, name, "212")
+        record_winners(b, name, "122")  # The first is another game with an equal row.
         await start(b)
-        await finds_so_many(a, 306)
+        await finds_so_many(a, 306 + 15)
 
     story(tmp_path)
 
