@@ -9,6 +9,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, file_id, is_written_after, sequence_of
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import EARLIER
+from ringgossip.protocol.membership.node_metadata import DRAINED
 from ringgossip.protocol.peer.queries import Queries
 
 # A container is killed, and joins again at once. For this many seconds no member may suspect its old node.
@@ -24,10 +25,11 @@ def has_games(record: Record) -> bool:
 
 
 def is_gone(query: Queries, node: str) -> bool:
-    """Return whether a node is no running member."""
+    """Return whether a node is no running member, or has drained and only waits to be switched off."""
     peer = query.peer_named(node)
     member = None if peer is None else query.member(peer)
-    return node != query.name and (member is None or not member.is_live)
+    has_left = member is None or not member.is_live or DRAINED in member.facts.abilities
+    return node != query.name and has_left
 
 
 def are_by_token(query: Queries, *signers: PeerId) -> bool:
@@ -64,6 +66,23 @@ def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
     return pairs
 
 
+def follows_loss(record: Record) -> bool:
+    """Return whether a file was begun over versions that its author had lost, and not under a new name."""
+    _, first_run_at = record.attrs.runs[-1]
+    return record.attrs.began_at > first_run_at
+
+
+def needs_proof(query: Queries, earlier: Record, heir: Record) -> bool:
+    """Return whether two artifacts may well be the files of programs that have run side by side."""
+    if heir.key == earlier.key or decision_in(earlier) is not None:
+        return False
+    return heir.store == earlier.store or _has_run_beside(query, earlier, heir)
+
+
+def _has_run_beside(query: Queries, earlier: Record, heir: Record) -> bool:
+    return is_written_after(earlier, query.successions.heir_since(heir) + _CLOCK_DOUBT)
+
+
 def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
     """Return whether a file of another artifact may be the heir of `earlier`, once that author is gone."""
     if heir.key == earlier.key or heir.is_jsonl != earlier.is_jsonl or decision_in(heir) is not None:
@@ -71,10 +90,14 @@ def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
     since = query.successions.heir_since(heir)
     if decision := decision_in(earlier):
         return since >= decision.heir_began_at and _may_have_played(query, earlier, heir)
-    if heir.store == earlier.store:
-        return False  # One data folder has published both, so no file was lost.
-    is_later = since > earlier.attrs.began_at and not is_written_after(earlier, since + _CLOCK_DOUBT)
-    return is_later and _may_have_played(query, earlier, heir)
+    if heir.store == earlier.store and not follows_loss(heir):
+        return False  # One data folder has published both, and was not restored, so no file was lost.
+    if not _has_run_beside(query, earlier, heir):
+        return since > earlier.attrs.began_at and _may_have_played(query, earlier, heir)
+    # A user copies a player's games to a new machine, and the old one plays a little longer. The order by
+    # `heir_since` keeps two such files from becoming each other's heirs, which would hide both.
+    are_workers = query.is_by_worker(earlier) and query.is_by_worker(heir)
+    return are_workers and is_gone(query, earlier.origin) and since > query.successions.heir_since(earlier)
 
 
 def _may_have_played(query: Queries, earlier: Record, heir: Record) -> bool:

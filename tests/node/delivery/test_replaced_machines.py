@@ -19,7 +19,7 @@ from ringgossip.node.succession.succession import Succession
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.redundancy import backup_copies
 from tests.helpers.old_formats import as_format_2
-from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, games_in, play
+from tests.helpers.virtual.game_folders import PLAIN_PLAYER, TRAINER, files, games, games_in, play, rsync
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose, replace_player
 from tests.helpers.virtual.scenarios import on, problems, tree
 from tests.helpers.waiting import until_async
@@ -63,6 +63,22 @@ async def restore(machine):
     await lose(machine)
     for folder in (machine.data, machine.work):
         shutil.copytree(f"{folder}.snapshot", folder, symlinks=True)
+
+
+def record_winners(machine, name, winners):
+    """Add games that differ in nothing but their winners and, in a database, their running numbers."""
+    if name.endswith(".jsonl"):
+        play(machine, name, *winners)
+        return
+    (machine.work / "games").mkdir(parents=True, exist_ok=True)
+    with closing(sqlite3.connect(machine.work / "games" / name)) as database, database:
+        database.execute("CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY, game_status, winner)")
+        database.executemany("INSERT INTO games VALUES(NULL, 'completed', ?)", zip(winners))
+
+
+async def finds_so_many(machine, count):
+    await trio.sleep(45)
+    assert games(machine).total() == count, files(machine)
 
 
 def remainders(machine):
@@ -453,6 +469,85 @@ def test_games_that_a_restored_player_has_lost_get_a_file_of_their_own(tmp_path,
     story(tmp_path)
 
 
+@each_format
+def test_restored_player_whose_rows_repeat_doubles_only_those_in_doubt(tmp_path, name):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        record_winners(b, name, Random(0).choices("12", k=300))
+        await finds_so_many(a, 300)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await start(b)
+        record_winners(b, name, "112")
+        await finds_so_many(a, 303)
+        await restore(b)
+        record_winners(b, name, "122")  # The first is another game with an equal row.
+        await start(b)
+        await finds_so_many(a, 306 + 15)
+
+    story(tmp_path)
+
+
+@each_format
+def test_later_player_that_repeats_the_same_row_hides_no_game(tmp_path, name):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        record_winners(b, name, "1" * 300)
+        await finds_so_many(a, 300)
+        await b.stop(cleanly=True)
+        record_winners(c, name, "1" * 400)
+        await finds_so_many(a, 700)
+
+    story(tmp_path)
+
+
+@each_format
+@pytest.mark.parametrize("plays_after", [0, 10], ids=["unaware", "after hearing of its later version"])
+def test_player_that_goes_back_to_before_a_rotation_doubles_no_game(tmp_path, name, plays_after):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.stop(cleanly=True)
+        back_up(b)
+        await start(b)
+        play(b, name, "later")
+        await finds(a, *OLD, "later")
+        path.rename(path.with_stem("done"))
+        await until_async(lambda: files(a) == [f"b/done{path.suffix}"])
+        play(b, name, "next")
+        await finds(a, *OLD, "later", "next")
+        await restore(b)
+        await start(b)
+        await trio.sleep(plays_after)
+        play(b, name, "new")
+        await finds(a, *OLD, "later", "next", "new")
+
+    story(tmp_path)
+
+
+@each_format
+@pytest.mark.parametrize("keeps_data_folder", [True, False])
+def test_restored_games_folder_counts_as_truncated_unless_the_data_folder_goes_too(
+    tmp_path, name, keeps_data_folder
+):
+    @on(a=FIRST, b=JOINED)
+    async def story(start, a, b):
+        path = play(b, name, *OLD)
+        snapshot = path.read_bytes()
+        play(b, name, "later", "last")
+        await finds(a, *OLD, "later", "last")
+        await b.stop(cleanly=True)
+        path.write_bytes(snapshot)
+        play(b, name, "new", "newer")
+        if not keeps_data_folder:
+            shutil.rmtree(b.data)
+        await start(b)
+        await finds(a, *OLD, "new", "newer", *([] if keeps_data_folder else ["later", "last"]))
+
+    story(tmp_path)
+
+
 @pytest.mark.parametrize("unaware", [1, 2, 3], ids=["below", "tied with", "past"])
 def test_player_that_is_restored_twice_from_one_snapshot_doubles_no_game(tmp_path, unaware):
     """It publishes some versions before it hears of those from after the first restore."""
@@ -532,6 +627,64 @@ def test_restored_trainer_gets_the_lost_games_of_a_file_that_it_no_longer_writes
         await start(a)
         await finds(b, *OLD, "later")
         await finds(a, *OLD, "later")
+
+    story(tmp_path)
+
+
+# --- a move to another machine --------------------------------------------------------------------
+
+
+@each_format
+def test_move_from_a_drained_player_whose_peer_stays_up_doubles_no_game(tmp_path, name):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        path = play(b, name, *OLD)
+        await finds(a, *OLD)
+        await b.peer.drain()
+        rsync(path, c)
+        play(c, name, "new")
+        await finds(a, *OLD, "new")
+
+    story(tmp_path)
+
+
+@each_format
+@pytest.mark.parametrize("plays_while_drained", [False, True])
+def test_move_doubles_no_game_once_the_old_player_has_left(tmp_path, name, plays_while_drained):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        old = [Random(number).randbytes(16).hex() for number in range(10)]
+        path = play(b, name, *old)
+        await finds(a, *old)
+        rsync(path, c)
+        play(c, name, "new")
+        await trio.sleep(20)
+        play(b, name, "late")
+        await b.peer.drain()
+        if plays_while_drained:
+            await finds(a, *old, "new", "late")
+            old.append("last")
+            play(b, name, "last")
+            await b.peer.drain()
+        await b.stop(cleanly=True)
+        await finds(a, *old, "new", "late")
+
+    story(tmp_path)
+
+
+@each_format
+def test_players_that_ran_side_by_side_keep_games_that_are_equal_by_chance(tmp_path, name):
+    @on(a=FIRST, b=JOINED, c=JOINED)
+    async def story(start, a, b, c):
+        play(b, name, "game-1")
+        await trio.sleep(10)
+        play(c, name, "game-1", "game-2", "game-3")
+        await trio.sleep(20)
+        play(b, name, "game-2")
+        await b.peer.drain()
+        await b.stop(cleanly=True)
+        await trio.sleep(60)
+        await finds(a, "game-1", "game-2", "game-1", "game-2", "game-3")
 
     story(tmp_path)
 
