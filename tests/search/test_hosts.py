@@ -11,7 +11,7 @@ from tests.search.playing import Play
 pytestmark = pytest.mark.linux
 
 
-@pytest.mark.parametrize("seed", [2, *at_release(0, 1, *range(3, 60))])
+@pytest.mark.parametrize("seed", [2, 23, *at_release(0, 1, *range(3, 23), *range(24, 60))])
 def test_random_story(seed):
     assert Play(draw_hosts(seed), seed).run() == []
 

@@ -202,7 +202,21 @@ class Succession:
         query, now = self._query, trio.current_time()
         if not may_continue(query, earlier, heir) or not needs_decision(query, earlier, heir, now):
             return False
+        if self._is_left_to_dedupe(earlier, heir):
+            return False
         return self._is_orphan(earlier) or may_be_gone(query, earlier, heir, now)
+
+    def _is_left_to_dedupe(self, earlier: Record, later: Record) -> bool:
+        """Return whether a file is another host's outdated copy, for which `dedupe` delivers the longer one.
+
+        rsync has copied a player's lines to a trainer, which publishes them after the player, and then gives
+        them up. That copy must not take the player's path while the player restarts.
+        """
+        config = self._engine.config
+        shares_with_dedupe = any(share.dedupes_games for share in config.share)
+        uses_dedupe = shares_with_dedupe or any(rule.dedupes_games for rule in config.deliver)
+        is_outdated = later.size < earlier.size and later.attrs.modified_ns <= earlier.attrs.modified_ns
+        return uses_dedupe and earlier.is_jsonl and is_outdated and later.origin != author_of(earlier)
 
     def _is_orphan(self, record: Record) -> bool:
         if is_gone(self._query, record.origin) or decision_in(record) or record in self._renamed:
