@@ -18,7 +18,7 @@ from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET
-from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.catalog.rollback import is_rollback, source_of, source_sequence
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import on_own_records
@@ -160,12 +160,21 @@ def _find_target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Tas
     target = yield from versions.resolve(m, slot, sequence, deadline)
     if target is not None and _is_available(m, target):
         return target
+    current = m.catalog.latest(slot.kind, slot.name)
+    if current is not None and _is_rollback_to(current, slot, sequence) and _is_available(m, current):
+        return current  # The command is repeated: the copies of that version have become those of this one.
     why = yield from rollback_advice.why_not_found(m, slot, sequence, deadline)
     message = f"cannot roll {slot.kind} {slot.name} back to version {sequence}: {why}"
     # Of growing files, only those that a mirror has ended can be rolled back at all.
     if KINDS[slot.kind].live and not any(m.catalog.has_history(newest) for newest in m.choice.records(slot)):
         raise UsageError(message)
     raise OperationFailed(message)
+
+
+def _is_rollback_to(record: Record, slot: Slot, sequence: int) -> bool:
+    source = source_of(record)
+    is_same_author = source is not None and slot.origin in (ANY_AUTHOR, source.origin)
+    return is_same_author and source_sequence(record) == sequence
 
 
 def _roll_back_to(
