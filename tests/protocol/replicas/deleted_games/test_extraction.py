@@ -14,6 +14,7 @@ from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.replicas.deleted_games import extraction
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
+from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
 from ringgossip.wire.messages import PledgeWanted
 from tests.protocol.replicas.guarded_node import Node
 
@@ -194,7 +195,10 @@ def test_extract_is_not_delivered():
 def test_extract_displaces_no_database_from_newest():
     node = Holder(retention=(RetentionRule(kind="games", newest=1),), keep=(Keep(kind="games", newest=1),))
     assert not node.m.retention_rules.will_expire(node.extract().key, VersionAttributes())
-    assert not node.m.keep.is_exceeded_by("games", [node.third, node.extract("lasting")])
+    window = Window([Keep(kind="games", newest=1)], 2000)
+    for born, record in enumerate([node.third, node.extract("lasting")], 1000):
+        window.put(record.key, [Dated.of(record, born)])
+    assert not window.beyond
 
 
 @pytest.mark.parametrize(("by", "is_spared"), [("spot", True), ("author", False)])
