@@ -143,6 +143,10 @@ class CommittedFolder:
     async def _commit(self, scope: str, deadline: float) -> Done:
         """Scan, copy, store and sign one commit. The caller holds the scope's turn."""
         commits, top = self._commits, self.share.folder
+        # Only the records of a lost data folder show which files are leftovers. Signing waits for them too.
+        with trio.move_on_at(deadline):
+            while self._query.awaits_first_exchange():
+                await trio.sleep(POLL)
         listing, commit = await self._scan(scope)
         # A rewrite within one tick of the file system's clock would not show in a file's signature, so do not
         # return to the program before the next tick.

@@ -329,6 +329,10 @@ class Queries(MemberQueries):
         """Return whether records may be on their way from a member or the bucket."""
         return (self.is_comparing() and len(self.alive()) > 1) or self.is_bucket_loading()
 
+    def awaits_first_exchange(self) -> bool:
+        """Return whether this new data folder signs nothing yet, since it may learn of earlier records."""
+        return not self._m.authorship.ready
+
     def may_be_outdated(self) -> bool:
         """Return whether this node remembers members, but has heard no member or bucket since its start."""
         contacts = self.contacts()

@@ -375,6 +375,25 @@ def test_lost_data_folder_makes_no_committed_file_new(tmp_path, keeps_name):
     story(tmp_path)
 
 
+@on(a=TRAINER, b=PLAYER)
+async def test_commit_at_the_start_of_a_new_data_folder_keeps_a_rollback(start, a, b):
+    await commit(a, "best")
+    await commit(a, "best")
+    await a.peer.rollback("models", "best", to=1)
+    await trio.sleep(10)
+    before = shown(b)
+    await a.stop()
+    await b.stop()
+    shutil.rmtree(a.data)
+    await start(a)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(commit, a, "next")
+        await trio.sleep(1)
+        await start(b)
+    await trio.sleep(20)
+    assert shown(b) == before | {"next": shown(a)["next"]}
+
+
 @on(a=TRAINER, b=PLAYER, heir=TRAINER | PLAYER)
 async def test_empty_commit_under_a_new_name_counts_the_copies_of_the_old_one(start, a, b, heir):
     await commit(a, "best", rest=10)
