@@ -3,20 +3,8 @@
 # shellcheck shell=bash disable=SC2154
 
 python="$scratch/venv/bin/python"
-oldest_python=3.10
-middle_pythons=(3.12 3.13 3.14)  # Debian 12 has 3.11.
 newest_python=3.15
 export PIP_CONSTRAINT="${PIP_CONSTRAINT:-} file://${PWD// /%20}/.ci/constraints.txt"
-
-# Prefer Debian's build of the same Python version. Unlike one from pyenv, it has profile-guided optimisation,
-# and the simulator needs a fifth less CPU time on it.
-debian_python=$(python3 -c 'import sys; print("/usr/bin/python%d.%d" % sys.version_info[:2])')
-if "$debian_python" -c 'import ensurepip' 2>/dev/null; then
-    mkdir -p "$scratch/bin"
-    printf '#!/bin/sh\nexec %s "$@"\n' "$debian_python" >"$scratch/bin/python3"
-    chmod 755 "$scratch/bin/python3"
-    PATH="$scratch/bin:$PATH"
-fi
 
 need() {  # need PART...: run install_PART unless that is done, and export the variables that it has set
     local part assignment
@@ -66,7 +54,7 @@ readme() {  # readme [VENV]: run the README's install-and-test command, with its
 
 install_venv() {  # in a new venv, the README's command must install everything that the tests import
     PYTEST_ADDOPTS="--collect-only -qq" quietly readme
-    pip_install "$scratch/venv" --upgrade pip  # Debian's does not run on later Pythons.
+    pip_install "$scratch/venv" --upgrade pip
 }
 
 install_linters() {
@@ -125,65 +113,52 @@ install_last_release() {  # for the tests of an upgrade, and of programs that ke
     echo "RINGGOSSIP_RELEASED_0_12=$venv/bin/python" >>"$variables"
 }
 
-other_python() {  # other_python VERSION: that of conda-forge also has a current SQLite
-    conda_install "$1" "python=$1"
-    need venv
-    install_checkout "$scratch/$1" -e '.[test]'
-}
-
 install_newest_python() {
-    other_python "$newest_python"
+    conda_install "$newest_python" "python=$newest_python"
+    need venv
+    install_checkout "$scratch/$newest_python" -e '.[test]'
     # Simulator runs must replay identically on it.
     echo "RINGGOSSIP_OTHER_PYTHONS=$scratch/$newest_python/bin/python" >>"$variables"
 }
 
-install_middle_pythons() {
-    local version
-    for version in "${middle_pythons[@]}"; do other_python "$version"; done
-}
-
-install_oldest_python() { conda_install "$oldest_python" "python=$oldest_python"; }
-
 requirements() {  # requirements EXTRA...: print those of pyproject.toml, one a line
     "$python" - "$@" <<'PYTHON'
 import sys
+import tomllib
 
-import tomli
-
-project = tomli.load(open("pyproject.toml", "rb"))["project"]
+project = tomllib.load(open("pyproject.toml", "rb"))["project"]
 extras = [needed for extra in sys.argv[1:] for needed in project["optional-dependencies"][extra]]
 print(*project["dependencies"], *extras, sep="\n")
 PYTHON
 }
 
-install_oldest_dependencies() {  # Python and each library at the lowest release that pyproject.toml allows
-    need oldest_python venv
+install_oldest_dependencies() {  # each library at the lowest release that pyproject.toml allows
+    need venv
     requirements test | sed -E 's/>=([^,]+).*/==\1/' >"$scratch/oldest.txt"
-    # With its own pip, since the newest one may not run on it.
-    "$scratch/$oldest_python/bin/python" -m venv --clear --without-pip "$scratch/oldest"
-    PIP_CONSTRAINT='' python="$scratch/$oldest_python/bin/python" \
-        install_checkout "$scratch/oldest" -r "$scratch/oldest.txt" -e .
+    python3 -m venv --clear --without-pip "$scratch/oldest"
+    PIP_CONSTRAINT='' install_checkout "$scratch/oldest" -r "$scratch/oldest.txt" -e .
 }
 
-download_wheels() {  # download_wheels FOLDER PYTHON_VERSION: what installs ringgossip without a network
-    quietly "$python" -m pip download -d "$1" --only-binary :all: --python-version "$2" setuptools -r <(requirements)
+install_guest_python() {  # for the systems below, since Debian's is too old
+    conda_install guest-python "python=$newest_python"
+}
+
+download_wheels() {  # download_wheels FOLDER: what installs ringgossip in those systems without a network
+    quietly "$python" -m pip download -d "$1" --only-binary :all: --python-version "$newest_python" \
+        setuptools -r <(requirements)
 }
 
 install_lab() {  # the systems in which systemd, Docker and Slurm run
-    local version
-    need venv
+    need venv guest_python
     debian_install mmdebstrap:mmdebstrap
-    conda_install image-python python=3.12
-    for version in 3.12 3.13; do  # those of the image, and of Debian 13
-        download_wheels "$scratch/lab/wheels" "$version"
-    done
-    quietly .ci/services/build "$scratch/lab" "$scratch/image-python"
+    download_wheels "$scratch/lab/wheels"
+    quietly .ci/services/build "$scratch/lab" "$scratch/guest-python"
 }
 
 install_virtual_machine() {  # QEMU, and the system that it boots
-    need venv
+    need venv guest_python
     debian_install mmdebstrap:mmdebstrap qemu-system-x86_64:qemu-system-x86 mke2fs:e2fsprogs ip:iproute2 \
         ssh:openssh-client sqlite3:sqlite3
-    download_wheels "$scratch/kernel/wheels" 3.13  # that of Debian 13
-    quietly .ci/kernel/build "$scratch/kernel"
+    download_wheels "$scratch/kernel/wheels"
+    quietly .ci/kernel/build "$scratch/kernel" "$scratch/guest-python"
 }

@@ -7,13 +7,13 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from _cluster import family, wait_until
 
 import ringgossip
-from ringgossip._base.compat import parse_iso_time
 
 _ROUTER = "10.98.0.254"
 
@@ -54,7 +54,7 @@ class Host:
             _run(f"{where} ip link set lo up")
             _run(f"{where} tc qdisc add dev wan root tbf rate {mbit}mbit burst 64kb latency 100ms")
 
-    def _spawn(self, *words: object, **streams: Any) -> "subprocess.Popen[str]":
+    def _spawn(self, *words: object, **streams: Any) -> subprocess.Popen[str]:
         variables = os.environ | {
             "RINGGOSSIP_DATA": str(self.home / "ringgossip-data"),
             "RINGGOSSIP_LISTEN": f"{self.address}:7946",
@@ -101,4 +101,4 @@ class Host:
             for line in log:
                 with contextlib.suppress(ValueError, KeyError):
                     event = json.loads(line)
-                    yield event | {"time": parse_iso_time(event["time"]).timestamp()}
+                    yield event | {"time": datetime.fromisoformat(event["time"]).timestamp()}

@@ -25,7 +25,7 @@ class Machine:
         self.port = int(yaml.safe_load((top / f"{name}-0.yaml").read_text())["listen"].partition(":")[2])
         wait_until(lambda: not seed or len(self.peer.client.members()) > 1, 60, f"{name} to join")
 
-    def wait(self, *flags: str) -> "subprocess.Popen[str]":
+    def wait(self, *flags: str) -> subprocess.Popen[str]:
         """Start what a start script runs before the training program."""
         words = [
             "wait",
@@ -65,7 +65,7 @@ class Machines:
         self._all.append(Machine(self._top, f"trainer{len(self._all)}", trains=True, seed=self.player.port))
         return self._all[-1]
 
-    def __enter__(self) -> "Machines":
+    def __enter__(self) -> Machines:
         return self
 
     def __exit__(self, kind: object, error: object, traceback: TracebackType | None) -> None:

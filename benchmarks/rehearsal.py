@@ -66,7 +66,7 @@ _BURST = 8e6  # bytes in 5 s: below half a database, and below what the slow lin
 _CATCH_UP = 180.0  # seconds after the last game
 
 
-def read(path: Path) -> "contextlib.closing[sqlite3.Connection]":
+def read(path: Path) -> contextlib.closing[sqlite3.Connection]:
     return contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True))
 
 

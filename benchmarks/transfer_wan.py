@@ -33,7 +33,6 @@ from statistics import median
 from _cluster import random_file, scratch, wait_until
 from _report import progress, skipped, table
 
-from ringgossip._base.compat import in_process_group
 from ringgossip.client import Client, connect
 from ringgossip.errors import RinggossipError
 from ringgossip.identity.authority import create_cluster, enroll
@@ -88,10 +87,10 @@ def run(*words: object) -> str:
 
 
 @contextlib.contextmanager
-def running(*words: object, **more: object) -> Iterator["subprocess.Popen[bytes]"]:
+def running(*words: object, **more: object) -> Iterator[subprocess.Popen[bytes]]:
     options = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL} | more
     # A process group of its own, because rsync's forked children outlive their parent.
-    with subprocess.Popen([*map(str, words)], **in_process_group(0), **options) as process:
+    with subprocess.Popen([*map(str, words)], process_group=0, **options) as process:
         try:
             yield process
         finally:

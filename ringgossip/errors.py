@@ -15,7 +15,7 @@
 Messages are one line and say what to do next.
 """
 
-from ringgossip._base.compat import BaseExceptionGroup, Self
+from typing import Self
 
 
 class RinggossipError(Exception):

@@ -138,7 +138,7 @@ class Problem(NamedTuple):
         return self._asdict()
 
     @classmethod
-    def read(cls, data: Mapping[str, Any]) -> "Problem":
+    def read(cls, data: Mapping[str, Any]) -> Problem:
         """Build a problem from `to_json`, ignoring keys that a newer peer adds."""
         return cls(*(data.get(field, "") for field in cls._fields))
 

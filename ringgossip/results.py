@@ -5,9 +5,8 @@ module, so keep its imports cheap.
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from ringgossip._base.compat import Self
 from ringgossip._base.result_types import HasJson, Result
 from ringgossip.identity import Address, PeerId
 
@@ -49,7 +48,7 @@ class Artifact(_ArtifactFields, HasJson):
         return self
 
     @classmethod
-    def read(cls, data: Mapping[str, Any]) -> "Artifact":
+    def read(cls, data: Mapping[str, Any]) -> Artifact:
         """Build an artifact from the output of `as_dict`, ignoring keys that a newer peer adds."""
         known = {**data, "holders": tuple(data["holders"])}
         artifact = cls(**{field: known[field] for field in cls._fields if field in known})
@@ -120,7 +119,7 @@ class Version(_VersionFields, HasJson):
         return self
 
     @classmethod
-    def read(cls, data: Mapping[str, Any]) -> "Version":
+    def read(cls, data: Mapping[str, Any]) -> Version:
         """Return a version from its `as_dict`; keys that a newer peer adds are ignored."""
         known = {**data, "holders": tuple(data["holders"])}
         version = cls(*(known[field] for field in cls._fields))
@@ -153,7 +152,7 @@ class Receipt(_ReceiptFields, HasJson):
     __slots__ = ()
 
     @classmethod
-    def read(cls, data: Mapping[str, Any]) -> "Receipt":
+    def read(cls, data: Mapping[str, Any]) -> Receipt:
         """Build a receipt from the output of `as_dict`."""
         artifact, data = Artifact.read(data["artifact"]), data["receipt"]
         holders, missing, warnings = (tuple(data[key]) for key in ("holders", "missing", "warnings"))
@@ -194,7 +193,7 @@ class CommitReceipt(NamedTuple):
     warnings: tuple[str, ...]
 
     @classmethod
-    def read(cls, data: Mapping[str, Any]) -> "CommitReceipt":
+    def read(cls, data: Mapping[str, Any]) -> CommitReceipt:
         """Build a receipt from the output of `as_dict`."""
         values = map({**data["commit"], **data["receipt"]}.__getitem__, cls._fields)
         return cls._make(tuple(value) if isinstance(value, list) else value for value in values)

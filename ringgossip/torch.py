@@ -183,7 +183,7 @@ def _reset_after_fork() -> None:
 os.register_at_fork(after_in_child=_reset_after_fork)
 
 
-def _save(saving: Saving, line: _Line, state: list[Any], path: Path, publish: "partial[Receipt]") -> None:
+def _save(saving: Saving, line: _Line, state: list[Any], path: Path, publish: partial[Receipt]) -> None:
     """Write and publish one version in the file's thread. Empties `state`, to free the copy early."""
     try:
         if not saving.set_running_or_notify_cancel():

@@ -52,7 +52,7 @@ class Clone:
         self.git("add", ".")
         self.git("commit", "--no-gpg-sign", "-m", "change")
 
-    def run(self, *names: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, *names: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "benchmarks/run.py", *names]
         return subprocess.run(command, cwd=self.top, capture_output=True, text=True, check=False)
 

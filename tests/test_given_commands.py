@@ -149,7 +149,7 @@ def parse(words: list[str]) -> None:
                 module = sys.modules[command.callback.__module__]
                 with patch.object(module, "local_client", side_effect=Connects), suppress(Connects), context:
                     command.invoke(context)
-    except (click.MissingParameter, click.BadOptionUsage):
+    except click.MissingParameter, click.BadOptionUsage:
         if not is_mention and words != [_COMPUTED]:
             raise
 

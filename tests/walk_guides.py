@@ -33,8 +33,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from ringgossip._base.compat import in_process_group
-
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # Last, so that an installed release comes first.
 
 from tests.helpers.manual import PATHS, PLAYER, REPOSITORY, TEXTS, Block, blocks_of
@@ -200,7 +198,7 @@ class Walk:
             return f"{f'cat > {named[1]}' if named else 'python -'} <<'END'\n{block.text}END"
         return block.text
 
-    def _start(self, machine: str, script: str, log: Path) -> "subprocess.Popen[bytes]":
+    def _start(self, machine: str, script: str, log: Path) -> subprocess.Popen[bytes]:
         for written, actual in self._actual.items():
             script = script.replace(written, actual)
         environment = {
@@ -220,7 +218,7 @@ class Walk:
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
-                **in_process_group(0),
+                process_group=0,
             )
 
 

@@ -85,7 +85,7 @@ class Node:
         self._peer_command = f"ringgossip start {flags} --listen {self.address}:7946"
         self.start_again()
 
-    def join(self, first: "Node", flags: str = PLAYER) -> None:
+    def join(self, first: Node, flags: str = PLAYER) -> None:
         token = first.run("ringgossip token").strip()
         self.run(f"umask 077; echo {token} > join.token; sync join.token .")
         self._peer_command = f"ringgossip join @join.token {flags} --listen {self.address}:7946"

@@ -2,14 +2,11 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 TIMEOUT = 300  # seconds. It only ends a scenario that has failed.
 
-_T = TypeVar("_T")
 
-
-def until(condition: Callable[[], _T], what: str) -> _T:
+def until[T](condition: Callable[[], T], what: str) -> T:
     """Poll `condition`, and return its first true result. `what` names it in the failure."""
     deadline = time.monotonic() + TIMEOUT
     while not (result := condition()):

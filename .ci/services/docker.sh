@@ -9,8 +9,8 @@ show_logs() {
 
 dockerd --dns 10.77.0.254 >/disk/dockerd.log 2>&1 &
 await_service docker info
-docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' /slim.tar python:3.12-slim
-await_service docker run --rm python:3.12-slim true
+docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' /slim.tar python:3.15-slim
+await_service docker run --rm python:3.15-slim true
 
 trainer
 at A "ringgossip token -o join.token; $(guide monitor-and-run-as-a-service 'export docker')"
@@ -23,7 +23,7 @@ await docker exec "$container" test -s /work/checkpoints/policy.pth
 await docker exec "$container" ringgossip status
 
 claim "docker stop hands over the last game"
-docker run -d --name play --user 1000 -v work:/work -w /work -v /kit:/kit:ro python:3.12-slim python /kit/selfplay.py run
+docker run -d --name play --user 1000 -v work:/work -w /work -v /kit:/kit:ro python:3.15-slim python /kit/selfplay.py run
 await at A 'ls games/*/run.db'
 docker stop play
 docker stop "$container"

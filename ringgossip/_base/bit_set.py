@@ -64,7 +64,7 @@ class BitSet:
         self.count = int.from_bytes(self._bytes, "little").bit_count()
 
     @classmethod
-    def of(cls, length: int, members: int) -> "BitSet":
+    def of(cls, length: int, members: int) -> BitSet:
         """Return the set for an integer whose bits are all below `length`."""
         return cls(length, members.to_bytes((length + 7) // 8, "little"))
 

@@ -7,11 +7,8 @@ next failure reopens it for longer. A success removes it from its table. Source:
 import math
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from ringgossip._base.backoff import Backoff, JitterSource
-
-_Key = TypeVar("_Key", bound=Hashable)
 
 
 @dataclass(slots=True)
@@ -46,7 +43,7 @@ class Breaker:
         return seconds
 
 
-def breaker_for(table: dict[_Key, Breaker], key: _Key, max_breakers: int) -> Breaker:
+def breaker_for[Key: Hashable](table: dict[Key, Breaker], key: Key, max_breakers: int) -> Breaker:
     """Return the breaker of `key`, adding a closed one if needed. A full table drops its oldest."""
     if key not in table:
         if len(table) >= max_breakers:

@@ -42,11 +42,11 @@ class DiskUse:
         """Return whether fewer inodes are free than this multiple of their reserve."""
         return self.inodes is not None and self.inodes.free < reserves * self.inodes.reserve
 
-    def grown(self, size: int) -> "DiskUse":
+    def grown(self, size: int) -> DiskUse:
         """Return this reading with `size` more bytes in use, or fewer if it is negative."""
         return replace(self, used=self.used + size, free=self.free - size)
 
-    def without(self, size: int) -> "DiskUse":
+    def without(self, size: int) -> DiskUse:
         """Return this reading with `size` bytes of optional files counted as free."""
         return DiskUse(
             max(0, self.used - size),

@@ -9,11 +9,7 @@ only its `__init__`; every start of a peer or command defines hundreds of them.
 from collections.abc import Callable, Iterator
 from dataclasses import Field, FrozenInstanceError, dataclass, field, fields
 from operator import attrgetter
-from typing import Any, NoReturn, TypeVar
-
-from ringgossip._base.compat import dataclass_transform
-
-_T = TypeVar("_T")
+from typing import Any, NoReturn, dataclass_transform
 
 
 class Immutable:
@@ -37,7 +33,7 @@ class Immutable:
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def frozen(kind: type[_T]) -> type[_T]:
+def frozen[T](kind: type[T]) -> type[T]:
     """Make a class a frozen dataclass with slots."""
     made: Any = dataclass(repr=False, eq=False, slots=True)(kind)
     made.__frozen__ = True  # lets the simulator's checks recognise immutable classes
@@ -47,7 +43,7 @@ def frozen(kind: type[_T]) -> type[_T]:
     return made  # type: ignore[no-any-return]
 
 
-def _shared(all_fields: "tuple[Field[Any], ...]") -> Iterator[Callable[..., Any]]:
+def _shared(all_fields: tuple[Field[Any], ...]) -> Iterator[Callable[..., Any]]:
     """Yield `__eq__`, `__hash__` and `__repr__` as closures, which need no compilation per class."""
     compared = [each.name for each in all_fields if each.compare]
     hashed = [each.name for each in all_fields if (each.compare if each.hash is None else each.hash)]

@@ -67,7 +67,7 @@ def last_command(data: Path | str) -> list[str]:
     try:
         with Path(data, LAST_COMMAND).open("rb") as file:
             return shlex.split(os.fsdecode(file.read(_MAX_COMMAND_BYTES).replace(b"\0", b"")))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 
@@ -145,5 +145,5 @@ def service_folders() -> list[str]:
     try:
         paths = _ENABLED_UNIT.read_text().partition("\nRequiresMountsFor=")[2].partition("\n")[0]
         return shlex.split(paths.replace("%%", "%"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []

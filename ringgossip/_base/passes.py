@@ -13,13 +13,11 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 MAX_PER_PASS = 1000
 _REST: Final = 0.005  # seconds for each artifact. A visit of 5 microseconds thus takes 0.1 % of a core.
 SMALL_BYTES: Final = 1 << 20
-
-T = TypeVar("T")
 
 
 def rest_after(count: int) -> float:
@@ -27,7 +25,7 @@ def rest_after(count: int) -> float:
     return _REST * count if count > MAX_PER_PASS else 0.0
 
 
-class Survey(Generic[T]):
+class Survey[T]:
     """The result of a pass over many artifacts, which is reused during the rest after it."""
 
     def __init__(self) -> None:
@@ -41,7 +39,7 @@ class Survey(Generic[T]):
         return self._last[1]
 
 
-class Worklist(Generic[T]):
+class Worklist[T]:
     """A queue without duplicates. An item keeps its position, so that frequent additions starve none."""
 
     def __init__(self, items: Iterable[T] = ()) -> None:
@@ -66,7 +64,7 @@ class Worklist(Generic[T]):
         return taken
 
 
-class Rounds(Generic[T]):
+class Rounds[T]:
     """Cycles through items. Each turn has all large ones, and only `small_per_turn` of the small ones.
 
     A trainer has forty databases beside 200,000 small files. A check of a database must not wait for those.

@@ -1,6 +1,6 @@
 """Ask what is at a path, without taking an error for the answer "nothing".
 
-From Python 3.14, `Path.exists`, `is_dir` and `is_file` return False on every error. A bucket on a stale NFS
+`Path.exists`, `is_dir` and `is_file` return False on every error. A bucket on a stale NFS
 mount then "does not exist", and an unreadable key is replaced by a new one. Use these functions where the
 answer decides a deletion, an overwrite or a message. They follow symlinks, and raise `OSError` if they cannot
 tell.

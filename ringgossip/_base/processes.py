@@ -7,17 +7,13 @@ from pathlib import Path
 from typing import Protocol
 from weakref import WeakSet
 
-from ringgossip._base.compat import SAFE_PATH
-
 # --- starting ---------------------------------------------------------------------------------
 # A child started with `python -m` may find a different ringgossip installation, or none, because it does not
 # inherit changes to `sys.path`. The child therefore loads this package by its file path.
 
-# The empty path is the working directory, which Python 3.10 always adds.
 # Append the parent's paths, so that a `pathlib` or `typing` from PyPI cannot shadow the standard library.
 _START = """
 import sys
-sys.path[:] = filter(None, sys.path)
 from importlib import import_module
 sys.path += [path for path in sys.argv[3:] if path not in sys.path]
 from importlib.util import module_from_spec, spec_from_file_location
@@ -33,7 +29,7 @@ def command(module: str, python: str = sys.executable) -> list[str]:
     # Do not import from the working directory, which might hold a `json.py`. Avoid `ringgossip.__file__`:
     # next to a clone named ringgossip, Python takes that folder for the package.
     package = str(Path(__file__).absolute().parent.with_name("__init__.py"))
-    return [python, *SAFE_PATH, "-c", _START, package, module, *filter(os.path.isabs, sys.path)]
+    return [python, "-P", "-c", _START, package, module, *filter(os.path.isabs, sys.path)]
 
 
 # --- forking ----------------------------------------------------------------------------------

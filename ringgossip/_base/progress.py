@@ -7,11 +7,8 @@ blocks its thread for minutes too. So the loops that read, write and list files 
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from ringgossip._base.clock import monotonic
-
-T = TypeVar("T")
 
 
 class ThreadProgress:
@@ -20,7 +17,7 @@ class ThreadProgress:
     def __init__(self) -> None:
         self.advanced_at: float | None = None  # None between two jobs
 
-    def run(self, job: Callable[[], T]) -> T:
+    def run[T](self, job: Callable[[], T]) -> T:
         """Run a job in this thread, and follow its calls of `advanced`."""
         self.advanced_at = monotonic()
         _running.progress = self
@@ -50,7 +47,7 @@ def advanced() -> None:
         progress.advanced_at = monotonic()
 
 
-def advancing(items: Iterable[T]) -> Iterator[T]:
+def advancing[T](items: Iterable[T]) -> Iterator[T]:
     """Yield the items, and count each of them and their end as a step."""
     for item in items:
         advanced()

@@ -2,9 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import Any, ClassVar, get_origin
-
-from ringgossip._base.compat import Self, dataclass_transform
+from typing import Any, ClassVar, Self, dataclass_transform, get_origin
 
 
 class HasJson:

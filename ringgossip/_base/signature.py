@@ -19,17 +19,17 @@ class Signature(NamedTuple):
     inode: int
 
     @classmethod
-    def of(cls, found: os.stat_result) -> "Signature":
+    def of(cls, found: os.stat_result) -> Signature:
         return cls(
             found.st_size, _signed(found.st_mtime_ns), _signed(found.st_ctime_ns), _signed(found.st_ino)
         )
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "Signature":
+    def unpack(cls, packed: bytes) -> Signature:
         return cls(*_PACKED.unpack(packed))
 
     @classmethod
-    def unpack_all(cls, packed: bytes) -> "list[Signature]":
+    def unpack_all(cls, packed: bytes) -> list[Signature]:
         """Unpack concatenated signatures."""
         return [cls(*fields) for fields in _PACKED.iter_unpack(packed)]
 
@@ -40,7 +40,7 @@ class Signature(NamedTuple):
         """Return the fields that a rename keeps: all but the ctime. Sidecar bundles store them."""
         return self.size, self.mtime, self.inode
 
-    def same_file(self, other: "Signature") -> bool:
+    def same_file(self, other: Signature) -> bool:
         """Return whether the file is unchanged. Ignores ctime, which link, chmod and rename also update."""
         return self.identity() == other.identity()
 
@@ -53,15 +53,15 @@ class Signature(NamedTuple):
         """Return whether the file system's clock has ticked since the ctime, so a write must change it."""
         return now_ns - self.ctime >= self.tick
 
-    def has_grown_from(self, earlier: "Signature") -> bool:
+    def has_grown_from(self, earlier: Signature) -> bool:
         """Return whether this is the same inode with more bytes. Ignores both times."""
         return self.inode == earlier.inode and self.size > earlier.size
 
-    def without_ctime(self) -> "Signature":
+    def without_ctime(self) -> Signature:
         """Return a signature for which `==` compares what `same_file` does."""
         return self._replace(ctime=0)
 
-    def with_wal(self, wal: "Signature") -> "Signature":
+    def with_wal(self, wal: Signature) -> Signature:
         """Return one signature for a database and its WAL, in which any write to the WAL alters the inode.
 
         Size and times stay those of the database. Another Python may compute another result.

@@ -94,7 +94,7 @@ def names_text(names: Sequence[str], most: int = 5) -> str:
 
 def utc_text(seconds: float) -> str:
     """Format a Unix time, such as `2026-03-01 14:05 UTC`."""
-    return dt.datetime.fromtimestamp(seconds, dt.timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
+    return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 # --- advised commands -----------------------------------------------------------------------------

@@ -40,7 +40,7 @@ def _check_seconds(value: float) -> float:
     return value
 
 
-def _decode_path(text: str) -> "os.PathLike[str]":
+def _decode_path(text: str) -> os.PathLike[str]:
     from pathlib import Path
 
     if not text.startswith("/"):

@@ -32,7 +32,7 @@ _MAX_IDLE = 4
 ANOTHER_PEER = "; to use another peer, set RINGGOSSIP_DATA to its data folder"
 
 
-def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SILENCE) -> "Client":
+def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SILENCE) -> Client:
     """Return a client for the peer that runs on the data folder `data`.
 
     `data` defaults to the one that commands find: by RINGGOSSIP_DATA, by node.yaml, or the default folder.
@@ -70,7 +70,7 @@ class Client(Verbs):
         self._idle: list[Connection] = []
         self._about: dict[str, str] = {}  # extra fields sent with every call
 
-    def listen(self, timeout: float | None = None, *, opening: bool = False) -> "Listener":
+    def listen(self, timeout: float | None = None, *, opening: bool = False) -> Listener:
         """Return an iterator over future events. It ends after `timeout` seconds without an event.
 
         With `opening`, also yield the events emitted during startup, if the peer has only just started.
@@ -113,7 +113,7 @@ class Client(Verbs):
         while self._idle:
             self._idle.pop().close()
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -198,7 +198,7 @@ class CommandClient(Client):
 class Listener:
     """An iterator of events. To stop listening, close it or leave its `with` block."""
 
-    def __init__(self, connection: "Connection", timeout: float | None, patience: float) -> None:
+    def __init__(self, connection: Connection, timeout: float | None, patience: float) -> None:
         self._connection = connection
         self._timeout = timeout
         self._silence_timeout = patience
@@ -266,7 +266,7 @@ class Listener:
         self.hang_up()
         self._connection.close()
 
-    def __enter__(self) -> "Listener":
+    def __enter__(self) -> Listener:
         return self
 
     def __exit__(self, *_: object) -> None:

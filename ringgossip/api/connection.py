@@ -41,7 +41,7 @@ class Connection:
         except OperationFailed:
             self.close()
             raise
-        except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError, UnicodeDecodeError):
+        except FileNotFoundError, ConnectionRefusedError, NotADirectoryError, UnicodeDecodeError:
             self.close()
             raise _no_peer(data) from None
         except OSError as error:
@@ -198,7 +198,7 @@ def read_stop_reason(data: str) -> str:
     try:
         with open(f"{data}/stopped", encoding="utf-8") as file:  # noqa: PTH123
             reason = file.read(1000).strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     return printable(" ".join(reason.split()))
 
@@ -215,6 +215,6 @@ def lock_holder(data: str) -> str:
             # A line of /proc/locks looks like `1: FLOCK  ADVISORY  WRITE 708 08:01:262150 0 EOF`. Take the
             # pid and the device:inode field.
             held = [line.split()[-4:-2] for line in locks]
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     return process if any(row[0] == process and row[1].endswith(f":{inode}") for row in held) else ""

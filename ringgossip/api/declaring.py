@@ -15,9 +15,7 @@ from typing import (
     Any,
     Concatenate,
     NamedTuple,
-    ParamSpec,
     Protocol,
-    TypeVar,
     cast,
     get_args,
     get_origin,
@@ -26,11 +24,6 @@ from typing import (
 
 from ringgossip.api.arguments import MAPPING, FilePath, Progress, argument_type, without_none
 from ringgossip.errors import UsageError
-
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-F = TypeVar("F", bound=Callable[..., Any])
 
 # The long lists of a result, which are sent in parts, by their path in it. The path "" is the result itself.
 Parts = dict[str, list[Any]]
@@ -187,24 +180,24 @@ class Awaiting:
         raise NotImplementedError
 
 
-class WaitingMethod(Protocol[P, T_co]):
+class WaitingMethod[**P, T](Protocol):
     """What type checkers see of a `@waiting` verb: async on `Awaiting`, and blocking elsewhere."""
 
     @overload
     def __get__(self, instance: None, owner: type) -> Callable[Concatenate[Any, P], Any]: ...
     @overload
-    def __get__(self, instance: Awaiting, owner: type) -> Callable[P, Coroutine[Any, Any, T_co]]: ...
+    def __get__(self, instance: Awaiting, owner: type) -> Callable[P, Coroutine[Any, Any, T]]: ...
     @overload
-    def __get__(self, instance: object, owner: type) -> Callable[P, T_co]: ...
+    def __get__(self, instance: object, owner: type) -> Callable[P, T]: ...
 
 
-class Attribute(Protocol[T_co]):
+class Attribute[T](Protocol):
     """What type checkers see of an `@attribute`."""
 
-    def __get__(self, instance: object, owner: type) -> T_co: ...
+    def __get__(self, instance: object, owner: type) -> T: ...
 
 
-def waiting(
+def waiting[**P, T](
     *, streamed: tuple[str, ...] = (), key: str = ""
 ) -> Callable[[Callable[Concatenate[Any, P], T]], WaitingMethod[P, T]]:
     """Declare a verb that may take long. Its implementation is async, and is cancelled if the caller leaves.
@@ -215,12 +208,12 @@ def waiting(
     return lambda declared: cast(Any, _method(Verb(declared, True, streamed, key)))
 
 
-def immediate(*, key: str = "") -> Callable[[F], F]:
+def immediate[F: Callable[..., Any]](*, key: str = "") -> Callable[[F], F]:
     """Declare a verb that the peer answers at once. It is synchronous everywhere. See `waiting`."""
     return lambda declared: cast(Any, _method(Verb(declared, False, key=key)))
 
 
-def attribute(declared: Callable[[Any], T]) -> Attribute[T]:
+def attribute[T](declared: Callable[[Any], T]) -> Attribute[T]:
     """Declare a read-only property of the peer."""
     return property(_method(Verb(declared, False)))
 

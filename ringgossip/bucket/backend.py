@@ -8,12 +8,10 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from ringgossip.errors import OperationFailed
 
-A = TypeVar("A")
-T = TypeVar("T")
 Bytes = bytes | memoryview
 
 PAGE: Final = 1000  # keys per listing, which is S3's limit
@@ -83,7 +81,7 @@ class Counted:
         self.requests = dict.fromkeys(("put", "get", "head", "list", "delete"), 0)
         self.bytes_uploaded = self.bytes_downloaded = 0
 
-    def _call(self, verb: str, call: Callable[[Backend], T], requests: int = 1) -> T:
+    def _call[T](self, verb: str, call: Callable[[Backend], T], requests: int = 1) -> T:
         with self._lock:
             backend = self._backend = self._backend or self._open()
             self.requests[verb] += requests
@@ -132,7 +130,7 @@ def listing(backend: Backend, folder: str, after: str = "") -> Iterator[Listed]:
         after = page[-1].key
 
 
-def prefetched(work: Callable[[A], T], items: Iterable[A], threads: int) -> Iterator[T]:
+def prefetched[A, T](work: Callable[[A], T], items: Iterable[A], threads: int) -> Iterator[T]:
     """Like `map`, but work on up to `threads` items ahead of the consumer, to hide the latency of requests.
 
     The threads are daemons, unlike those of `ThreadPoolExecutor`: a hung request must not delay an exit.

@@ -172,7 +172,7 @@ class Download:
         where = layout.files_of(record) if record.is_folder else layout.file_key(record)
         return Damaged(f"{where} is damaged: chunk {index} is not what was signed", base.stored)
 
-    def _apply_patches(self, overlay: "_Overlay") -> None:
+    def _apply_patches(self, overlay: _Overlay) -> None:
         plans = [list(_ranges(link, _patch_key(link), 0, self._patch_bytes(link))) for link in self.links[1:]]
         pieces = prefetched(self._get, (one for plan in plans for one in plan), _PARTS_AT_ONCE)
         for link, plan in zip(self.links[1:], plans):

@@ -76,7 +76,7 @@ class RecordObject(NamedTuple):
         return self.key_hash + self.sequence.to_bytes(8, "big") + self.root
 
     @classmethod
-    def parse(cls, key: str, modified: float = 0.0) -> "RecordObject | None":
+    def parse(cls, key: str, modified: float = 0.0) -> RecordObject | None:
         """Parse a key; return None if it is not that of a record object."""
         found = _RECORD_KEY.fullmatch(key)
         if found is None or not 1 <= (sequence := _LAST - int(found[2])) <= MAX_SEQUENCE:
@@ -176,7 +176,7 @@ def unpack_description(data: bytes) -> tuple[Description, int]:
         raise PeerMisbehaved("it is truncated, or is not a record object")
     try:
         fields = msgpack.unpackb(data[4:end], use_list=False, max_map_len=0)
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         raise PeerMisbehaved("it is not valid msgpack") from None
     match fields:  # Later releases may append fields.
         case (1, bytes(packed), bytes(certificate), tuple(kept), int(manifest), int(patch), *more) if len(

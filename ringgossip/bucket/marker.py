@@ -161,7 +161,7 @@ class Marker:
                 return
             try:
                 self._index.put(self._key(self._new_id), _TEXT)
-            except (BucketError, Refused):
+            except BucketError, Refused:
                 if must_mark:
                     raise
                 return  # Read-only keys can still read.

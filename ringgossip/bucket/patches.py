@@ -72,7 +72,7 @@ def read_patch(file: Any, size: int) -> Iterator[tuple[int, bytes]]:
                 if len(data := stream.read(length)) != length:
                     raise PeerMisbehaved("it is truncated")
                 yield offset, data
-    except (gzip.BadGzipFile, zlib.error, EOFError, struct.error):
+    except gzip.BadGzipFile, zlib.error, EOFError, struct.error:
         raise PeerMisbehaved("it is truncated or corrupt") from None
 
 

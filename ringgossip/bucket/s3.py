@@ -10,7 +10,7 @@ import contextlib
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -62,11 +62,11 @@ def find_keys(environment: Mapping[str, str]) -> dict[str, str]:
         profile, parser = environment.get("AWS_PROFILE") or "default", configparser.RawConfigParser()
         try:
             parser.read_string(path.expanduser().read_text(encoding="utf-8"))
-        except (FileNotFoundError, NotADirectoryError, RuntimeError):  # RuntimeError: no home folder
+        except FileNotFoundError, NotADirectoryError, RuntimeError:  # RuntimeError: no home folder
             pass
         except OSError as error:
             raise BucketError(f"{path} cannot be read: {error.strerror}") from None
-        except (configparser.Error, UnicodeError):  # Their messages quote the file.
+        except configparser.Error, UnicodeError:  # Their messages quote the file.
             raise BucketError(f"{path} is not a valid credentials file") from None
         keys = {name: parser.get(profile, f"aws_{name}", fallback="") for name in names}
     if not (keys["access_key_id"] and keys["secret_access_key"]):
@@ -95,7 +95,7 @@ def _renewing(environment: Mapping[str, str]) -> Callable[[], dict[str, Any]]:
 
     def provide() -> dict[str, Any]:
         found = {("token" if name == "session_token" else name): value for name, value in keys().items()}
-        return {"token": None, **found, "expires_at": datetime.now(timezone.utc)}
+        return {"token": None, **found, "expires_at": datetime.now(UTC)}
 
     return provide
 
@@ -295,7 +295,7 @@ class S3Backend:
                 raise
             return self._list_around(folder, after, f"{folder}/{first}")
 
-    def _list_around(self, folder: str, after: str, spoiled: str) -> "builtins.list[Listed]":
+    def _list_around(self, folder: str, after: str, spoiled: str) -> builtins.list[Listed]:
         """List the subfolders up to `spoiled`, which has an invalid key, one by one; then the rest."""
         with self._using("list", folder):
             level = self._small.list_with_delimiter(folder)

@@ -105,7 +105,7 @@ class MultipartUploader:
             code = error.response.get("Error", {}).get("Code", "")
             is_transient = status >= 500 or status in (408, 429) or code == "RequestTimeout"
             raise (_Transient if is_transient else OSError)(f"status {status}: <Code>{code}</Code>") from None
-        except (exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError):
+        except exceptions.ConnectTimeoutError, exceptions.ReadTimeoutError:
             raise _Transient("timed out") from None
         except _NETWORK_ERRORS as error:
             raise _Transient(f"error sending request: {error}") from None

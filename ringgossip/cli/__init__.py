@@ -12,7 +12,6 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip._base.inherited_signals import reset_sigchld
 from ringgossip.errors import RinggossipError, only_error
 

@@ -30,7 +30,7 @@ def check_data_disk(config: PeerConfig) -> Unsuitable | None:
     """Return what is wrong with the data folder's disk, given the folders on other disks. Blocks."""
     try:
         elsewhere = [folder for folder in config.folders if mount_of(folder) != mount_of(config.data)]
-    except (OSError, RuntimeError):  # The peer reports an unusable folder.
+    except OSError, RuntimeError:  # The peer reports an unusable folder.
         return None
     if not elsewhere:
         return None

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import trio
@@ -144,7 +144,7 @@ def check_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[
     return [*found, well("variables", "; ".join(counts) or "none is set here")]
 
 
-def check_locale(status: "Status | None") -> list[Finding]:
+def check_locale(status: Status | None) -> list[Finding]:
     """Warn of a locale that is not UTF-8, unless `check_peer` does."""
     warning = locale_problem([])
     if warning is None:
@@ -658,7 +658,6 @@ def _is_ours(seed: Address, config: PeerConfig) -> bool:
 
 # --- the command ------------------------------------------------------------------------------
 
-T = TypeVar("T")
 _STALL_SECONDS = 10.0  # for which a check waits for a folder
 
 
@@ -767,7 +766,7 @@ def _check_disks(config: PeerConfig) -> list[Finding]:
     return [*check_data(config), *check_updates(config), *check_links(config), *check_disk(config)]
 
 
-def _unless_stalled(check: Callable[[], T]) -> T | None:
+def _unless_stalled[T](check: Callable[[], T]) -> T | None:
     """Return the result of a check of the user's folders; None if one hangs, which the peer then names."""
     progress = ThreadProgress()
     outcome: Future[T] = Future()

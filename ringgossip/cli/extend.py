@@ -84,7 +84,7 @@ def _read_order(file: Path) -> bytes:
     try:
         order = bytes.fromhex(content.decode("ascii"))
         claimed_by(order)
-    except (ValueError, PeerMisbehaved):
+    except ValueError, PeerMisbehaved:
         how = "`ringgossip extend TOKEN --expires 30d -o FILE` writes one"
         raise UsageError(f"{file} is not an order that extends a token: {how}") from None
     return order

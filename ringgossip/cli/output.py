@@ -126,7 +126,7 @@ class Bar:
         amount = f"{done} of {total}" if phase == "copies" else f"{done / 1e6:.0f} of {total / 1e6:.0f} MB"
         self._progress.update(self._tasks[phase], completed=done, total=total, amount=amount)
 
-    def __enter__(self) -> "Bar":
+    def __enter__(self) -> Bar:
         if sys.stderr.isatty():
             from rich.console import Console
             from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip._base.inherited_signals import unblock_signals
 from ringgossip._base.text import quoted
 from ringgossip.cli import OWN_PROCESS, last_start
@@ -179,7 +178,7 @@ class _PeerRunner:
         self._manager = ServiceManager()
         self._as_json = as_json
         self._verbose = verbose
-        self._hangups: AsyncIterator[int]
+        self._hangups: "AsyncIterator[int]"
         self._stop_requested = trio.Event()
         self._stop_requests = StopRequests(self._stop_requested.set)
         self._stop_report: dict[str, Any] | None = None

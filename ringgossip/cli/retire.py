@@ -89,7 +89,7 @@ def _node_to_end(authority: Path, word: str, data: Path | None, *, may_be_alive:
 
     try:
         retire(authority, word)  # This only signs.
-    except (CredentialsError, UsageError):
+    except CredentialsError, UsageError:
         return _node_of_host(word, data, may_be_alive=may_be_alive)
     return word
 
@@ -98,7 +98,7 @@ def _node_of_host(word: str, data: Path | None, *, may_be_alive: bool) -> str:
     try:
         with local_client(data) as client:
             members = [] if client.artifacts(origin=word) else client.members()
-    except (OperationFailed, UsageError):  # Without a peer, no hosts are known.
+    except OperationFailed, UsageError:  # Without a peer, no hosts are known.
         return word
     node = node_named(word, members)
     if node == word:
@@ -269,7 +269,7 @@ def _read_retirement(file: Path) -> "NodeCertificate":
     content = read_input(file)
     try:
         order = NodeCertificate.parse(single_pem(content))
-    except (ValueError, PeerMisbehaved):
+    except ValueError, PeerMisbehaved:
         how = "`ringgossip retire --node NAME -o FILE` writes one"
         raise UsageError(f"{file} is not an order that retires a node: {how}") from None
     if not order.retires:

@@ -15,7 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ringgossip._base.compat import sqlite_code
+from ringgossip._base.sqlite_errors import sqlite_code
 from ringgossip._base.text import bytes_text
 from ringgossip.collecting.games import Shape, index_rows, moves_of, primary_key, quoted, read_shape
 from ringgossip.collecting.source import connect

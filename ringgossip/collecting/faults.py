@@ -2,13 +2,11 @@
 
 import sqlite3
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
-from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
+from ringgossip._base.sqlite_errors import SQLITE_DAMAGE, sqlite_code
 from ringgossip.content.kinds.games import schema_too_new
 from ringgossip.errors import OperationFailed
-
-_T = TypeVar("_T")
 
 SKIPPED: Final = "skipped: "  # Prefix of the reason given for a game whose own data caused an error.
 # SQLite result codes that depend on the machine or on other programs, so that a retry may succeed.
@@ -59,14 +57,14 @@ def printable(value: object) -> str:
     return " ".join(str(value).encode("utf-8", "backslashreplace").decode().split())
 
 
-def isolate(work: Callable[[Sequence[_T]], None], items: Sequence[_T]) -> list[tuple[_T, str]]:
+def isolate[T](work: Callable[[Sequence[T]], None], items: Sequence[T]) -> list[tuple[T, str]]:
     """Run `work` on all items, bisecting on failure; return the items that fail alone, with the reason.
 
     `work` must have no effect when it raises. Transient errors propagate. So does an error that also occurs
     with no item at all: it concerns the whole database.
     """
 
-    def attempt(some: Sequence[_T]) -> list[tuple[_T, str]]:
+    def attempt(some: Sequence[T]) -> list[tuple[T, str]]:
         try:
             work(some)
             return []

@@ -8,7 +8,6 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from ringgossip._base.compat import limited
 from ringgossip.collecting.faults import TooLarge
 from ringgossip.content.chunks import hash_bytes
 
@@ -416,7 +415,7 @@ def fingerprint(group: str, moves: Sequence[Any], quick: bytes) -> bytes:
         return quick
     try:
         return _digest(_canonical([group, *json.loads(f"[{','.join(moves)}]")]))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return quick
 
 
@@ -483,7 +482,7 @@ def reader(
         return read_rows
 
     read = (
-        f"SELECT plan.at, {limited('theirs.move_json')} FROM {shape.rows(moves, 'main')} "
+        f"SELECT plan.at, theirs.move_json FROM {shape.rows(moves, 'main')} "
         "ORDER BY plan.at, theirs.move_number"
     )
 
@@ -535,7 +534,7 @@ def _row_reader(
         if table.name in numbered:
             names.append(table.numbered)
             counted.append(table.name)
-        columns = ", ".join(limited(f"theirs.{quoted(name)}") for name in names) or "NULL"
+        columns = ", ".join(f"theirs.{quoted(name)}" for name in names) or "NULL"
         positions = [(position, of) for position, of in enumerate(counted, 1) if of in numbered]
         reads.append((f"SELECT plan.at, {columns} FROM {shape.rows(table, 'main')}", positions))
 

@@ -61,7 +61,7 @@ class Merger:
         self._targets.clear()
         self.progress.close()
 
-    def __enter__(self) -> "Merger":
+    def __enter__(self) -> Merger:
         return self
 
     def __exit__(self, problem: object, *_: object) -> None:
@@ -135,7 +135,7 @@ class Merger:
         begun, self._begun = self._begun, None
         self._end(begun)
 
-    def _begin(self, source: Source) -> "_Pass":
+    def _begin(self, source: Source) -> _Pass:
         self.progress.enter_epoch(source.key, source.epoch)
         reading, progress = Reading(source, self._rules), self.progress
         begun = _Pass(reading, progress.resets, *progress.versions(source.key))
@@ -154,18 +154,18 @@ class Merger:
             raise
         return begun
 
-    def _end(self, begun: "_Pass | None") -> None:
+    def _end(self, begun: _Pass | None) -> None:
         if begun is not None:
             if begun.reads is not None:
                 wait([begun.reads])
             begun.reading.close()
 
-    def _read_ahead(self, begun: "_Pass") -> None:
+    def _read_ahead(self, begun: _Pass) -> None:
         """Start reading the source's next batch in the reader thread, if there is one."""
         batch = begun.batch = next(begun.ahead, None)
         begun.reads = None if batch is None else self._reader.submit(begun.reading.read, batch.games)
 
-    def _batches(self, begun: "_Pass") -> "Iterator[_RowBatch]":
+    def _batches(self, begun: _Pass) -> Iterator[_RowBatch]:
         reading = begun.reading
         waiting = self.progress.waiting(reading.source.key)
         while waiting:
@@ -180,7 +180,7 @@ class Merger:
             begun.anchors = _thinned([(begun.start, repr(rows[-1].id)), *begun.anchors])
             yield self._sort(reading, rows, begun.anchors)
 
-    def _merge(self, begun: "_Pass", following: Source | None) -> Iterator[int]:
+    def _merge(self, begun: _Pass, following: Source | None) -> Iterator[int]:
         reading, source = begun.reading, begun.reading.source
         while begun.batch is not None and begun.reads is not None:
             batch = begun.batch
@@ -237,7 +237,7 @@ class Merger:
 
     # --- batches ----------------------------------------------------------------------------------
 
-    def _sort(self, reading: Reading, rows: list[GameRow], anchors: Anchors | None = None) -> "_RowBatch":
+    def _sort(self, reading: Reading, rows: list[GameRow], anchors: Anchors | None = None) -> _RowBatch:
         """Split rows into games to read, games that are known, and games that are left out."""
         source, batch = reading.source, _RowBatch(len(rows), anchors)
         found: dict[str, list[GameToRead]] = {}
@@ -259,7 +259,7 @@ class Merger:
                     batch.games.append(game)
         return batch
 
-    def _take(self, reading: Reading, batch: "_RowBatch", was_read: int, checked: int) -> None:
+    def _take(self, reading: Reading, batch: _RowBatch, was_read: int, checked: int) -> None:
         """Write a batch to the collected databases, and record the progress."""
         source, progress = reading.source, self.progress
         reading.verify()  # Do not skip games because another program modified the file.
@@ -343,7 +343,7 @@ class _Pass:
     anchors: Anchors = field(default_factory=list)
     ahead: Iterator[_RowBatch] = field(default_factory=lambda: iter(()))
     batch: _RowBatch | None = None
-    reads: "Future[list[tuple[Any, GameCopy | str]]] | None" = None
+    reads: Future[list[tuple[Any, GameCopy | str]]] | None = None
 
 
 def _set_aside(path: Path) -> None:

@@ -223,7 +223,7 @@ class Sequences:
     def _read(self) -> dict[str, int]:
         try:
             return {name: int(number) for name, number in json.loads(self._path.read_bytes()).items()}
-        except (FileNotFoundError, ValueError, TypeError, AttributeError):
+        except FileNotFoundError, ValueError, TypeError, AttributeError:
             return {}  # The loss is tolerable: the databases and `ProgressStore` also have the numbers.
 
     def last(self, name: str) -> int:

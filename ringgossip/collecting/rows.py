@@ -24,15 +24,13 @@ The statements work on a batch of games, through two temporary tables that `targ
     temp.renamed(name, old, new)            each `renamed` key: its table, its value in the source and here
 
 In the SQL, `plan` is a row of `temp.plan`, `theirs` a row of the source, and `ours` a collected row.
-`Shape.rows` returns the FROM clause that joins the first two. `limited` wraps a source's column so that an
-oversized value fails the statement on Python 3.10 too, which cannot set SQLite's own length limit.
+`Shape.rows` returns the FROM clause that joins the first two.
 """
 
 import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from ringgossip._base.compat import limited
 from ringgossip.collecting.games import Shape, Table, moves_of, quoted, same
 from ringgossip.collecting.tables import MARK, Layout, extend, read_stored
 
@@ -162,7 +160,7 @@ class Copier:
             column = stored.columns[stored.name_of(name).lower()]
             if (table.name.lower(), column.name.lower()) not in missing or name in dict(table.refers):
                 continue
-            ours, theirs = f"ours.{quoted(column.name)}", limited(f"theirs.{quoted(name)}")
+            ours, theirs = f"ours.{quoted(column.name)}", f"theirs.{quoted(name)}"
             # Overwrite only default values; any other value was written by a user.
             self._database.execute(
                 f"UPDATE main.{quoted(table.name)} AS ours SET {quoted(column.name)} = {theirs} "
@@ -219,8 +217,6 @@ class Copier:
             elif name in refers:
                 value = f"(SELECT new FROM temp.renamed WHERE name = ? AND old = {value})"
                 given.append(refers[name])
-            else:
-                value = limited(value)
             values[stored.name_of(name)] = value
         if table.numbered and not stored.numbered:
             values.setdefault(stored.name_of(table.numbered), self._next_numbers(table))

@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ringgossip._base.compat import limit_length, limited
 from ringgossip.collecting.faults import SKIPPED, describe, is_transient, isolate, printable
 from ringgossip.collecting.games import (
     NO_GROUP,
@@ -72,14 +71,14 @@ def connect(uri: str, max_bytes: int, timeout: float = 5.0) -> sqlite3.Connectio
     """Open a database for one thread at a time; text may be invalid UTF-8, no row may exceed `max_bytes`."""
     database = sqlite3.connect(uri, uri=True, timeout=timeout, isolation_level=None, check_same_thread=False)
     database.text_factory = partial(str, encoding="utf-8", errors="surrogateescape")
-    limit_length(database, max_bytes)
+    database.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, min(max_bytes, 2**31 - 1))  # It takes a C int.
     return database
 
 
 def read_version(database: sqlite3.Connection, schema: str) -> tuple[int, dict[Any, Any]]:
     """Return a database's `user_version`, and its table `schema_metadata` if it has one."""
     columns = {row[1] for row in database.execute(f"PRAGMA {schema}.table_info(schema_metadata)")}
-    query = f"SELECT {limited('key')}, {limited('value')} FROM {schema}.schema_metadata"
+    query = f"SELECT key, value FROM {schema}.schema_metadata"
     rows = database.execute(query).fetchall() if {"key", "value"} <= columns else []
     version = int(database.execute(f"PRAGMA {schema}.user_version").fetchone()[0])
     return version, {key: value for key, value in rows if _is_valid(key) and _is_valid(value)}
@@ -121,7 +120,7 @@ class Reading:
         self._column_index = {column.name.lower(): at for at, column in enumerate(shape.root.columns, 1)}
         self._read = reader(self._database, rules, shape)
         self._root, self._id = quoted(shape.root.name), quoted(shape.root.link)
-        self._columns = ", ".join(limited(quoted(column.name)) for column in shape.root.columns)
+        self._columns = ", ".join(quoted(column.name) for column in shape.root.columns)
         try:
             last = ask(f"SELECT max(rowid) FROM {self._root}").fetchone()[0]
             # Until games have been read, estimate their size as file size / rows.
@@ -176,7 +175,7 @@ class Reading:
             if is_transient(error):
                 raise
         rows: list[GameRow] = []
-        keys = ask(f"SELECT {self._position}, {limited(self._id)} FROM {self._root} {clauses}", given)
+        keys = ask(f"SELECT {self._position}, {self._id} FROM {self._root} {clauses}", given)
         for position, id_ in keys.fetchall():
             parameter, value = _parameter(position)
             try:
@@ -244,7 +243,7 @@ class Reading:
         for number, table in enumerate(shape.tables()):
             name, link = quoted(table.name), quoted(table.joins[0][0] if table.joins else table.link)
             columns = ", ".join(f"{quoted(column.name)} {column.type}" for column in table.columns)
-            values = ", ".join(limited(f"theirs.{quoted(column.name)}") for column in table.columns)
+            values = ", ".join(f"theirs.{quoted(column.name)}" for column in table.columns)
             database.execute(f"DROP TABLE IF EXISTS source.{name}")
             database.execute(f"CREATE TABLE source.{name}({columns})")
             database.execute(f"CREATE INDEX source.collected_{number} ON {name}({link})")

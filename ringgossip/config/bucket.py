@@ -48,7 +48,7 @@ class Bucket:
         """`kinds`, or all built-in and registered ones."""
         return tuple(KINDS) if self.kinds is None else self.kinds
 
-    def with_names(self, named_kinds: tuple[str, ...]) -> "Bucket":
+    def with_names(self, named_kinds: tuple[str, ...]) -> Bucket:
         """Return the settings of a node whose folders have these names of the user's own."""
         return self if self.kinds is not None else replace(self, kinds=(*KINDS, *named_kinds))
 

@@ -19,13 +19,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, dataclass_transform
 
-from ringgossip._base.compat import dataclass_transform
 from ringgossip.config.checks import did_you_mean, short
 from ringgossip.errors import UsageError
-
-_T = TypeVar("_T")
 
 # The path from a document's root to a value: keys and list indexes.
 KeyPath = tuple[str | int, ...]
@@ -69,13 +66,13 @@ class Type(NamedTuple):
     unit: str = ""
     is_yaml: bool = False  # whether an environment variable holds YAML, rather than plain text
     section: type | None = None  # the class of a block
-    entry: "Type | None" = None  # the type of a list's entries
+    entry: Type | None = None  # the type of a list's entries
 
     def parse(self, value: Any) -> Any:
         """Return the checked value; relative paths start at the working directory. Raises `ValueError`."""
         return self.read(value, Path())
 
-    def then(self, check: Callable[[Any], Any]) -> "Type":
+    def then(self, check: Callable[[Any], Any]) -> Type:
         """Return this type with a further check, which returns the value or raises `ValueError`."""
         return self._replace(read=lambda value, folder: check(self.read(value, folder)))
 
@@ -117,7 +114,7 @@ def key(
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True, field_specifiers=(key, field))
-def section(cls: type[_T]) -> type[_T]:
+def section[T](cls: type[T]) -> type[T]:
     """Make a frozen dataclass whose constructor checks its keys, and raises `UsageError` for invalid ones.
 
     The `__post_init__` of its bases and its own run afterwards, for the rules that involve several keys.
@@ -165,7 +162,7 @@ def keys_of(cls: type) -> tuple[Key, ...]:
     return tuple(_key(each) for each in declared if "type" in each.metadata)
 
 
-def _key(entry: "Field[Any]") -> Key:
+def _key(entry: Field[Any]) -> Key:
     default = entry.default if entry.default_factory is MISSING else entry.default_factory()
     about = entry.metadata
     name = about["name"] or entry.name.removesuffix("_")

@@ -44,7 +44,7 @@ class Proxy:
     bypass: tuple[str, ...] = ()  # the entries of `NO_PROXY`
 
     @classmethod
-    def parse(cls, text: str) -> "Proxy":
+    def parse(cls, text: str) -> Proxy:
         """Parse `socks5://[USER:PASSWORD@]HOST:PORT`. Raises `UsageError`, without the password."""
         example = "write socks5://HOST:PORT, for example socks5://127.0.0.1:1055"
         if not is_socks(text):

@@ -154,7 +154,7 @@ class Archive:
         try:
             reason, may_hide = ArchiveReason(stored[PEER_ID_BYTES]), bool(stored[PEER_ID_BYTES + 1])
             signer, set_ = PeerId(stored[:PEER_ID_BYTES]), stored[PEER_ID_BYTES + 2 :].decode()
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None  # The row is damaged. Peers send its record again.
         if (origin := self._origin_of(signer, set_)) is None:
             return None

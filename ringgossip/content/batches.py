@@ -136,7 +136,7 @@ def unpack_items(packed: bytes, batch: Record) -> list[Item]:
     try:
         _, rows = msgpack.unpackb(packed)
         items = [Item(path.decode(errors="surrogateescape"), *rest) for path, *rest in rows]
-    except (ValueError, TypeError, AttributeError, msgpack.UnpackException):
+    except ValueError, TypeError, AttributeError, msgpack.UnpackException:
         raise ArtifactRefused(f"{batch.key.text} is no batch of an outbox") from None
     if not all(map(_is_valid, items)):
         raise ArtifactRefused(f"{batch.key.text} has an item with an invalid path or size")
@@ -168,5 +168,5 @@ def receipts_in(page: Record) -> dict[bytes, Receipt]:
     try:
         rows = msgpack.unpackb(page.attrs.receipts)
         return {id_: Receipt(taken | 0, skipped | 0) for id_, taken, skipped in rows}
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return {}

@@ -33,11 +33,10 @@ The caller verifies the signatures of records and certificates before offering t
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from itertools import chain, groupby
 from typing import Final
 
-from ringgossip._base.compat import StrEnum
 from ringgossip.content.archive import (
     Archive,
     ArchiveEntry,
@@ -171,7 +170,7 @@ class Catalog:
         certificate = self._certificates.get(peer)
         return certificate is not None and certificate.grant is None
 
-    def share_certificates(self, other: "Catalog") -> None:
+    def share_certificates(self, other: Catalog) -> None:
         """Copy another catalog's certificates, for simulations that start with a formed cluster."""
         self._certificates.copy_from(other._certificates)
 

@@ -1,21 +1,13 @@
 """Split files into chunks, hash them, and compress them for transfer."""
 
-import sys
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
+from compression import zstd as zstd
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NewType, Protocol
+from typing import Any, Final, NewType, Protocol
 
 from blake3 import blake3
 
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, UsageError
-
-if sys.version_info >= (3, 14):
-    from compression import zstd as zstd
-else:
-    from backports import zstd as zstd
-
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
 
 # --- hashing --------------------------------------------------------------------------------------
 # A chunk's hash is plain BLAKE3 of its bytes, so any tool can check it. Hashes over other hashes use BLAKE3's
@@ -28,12 +20,12 @@ ChunkHash = NewType("ChunkHash", bytes)
 RootHash = NewType("RootHash", bytes)
 
 
-def hash_bytes(data: "Buffer") -> bytes:
+def hash_bytes(data: Buffer) -> bytes:
     """Return the 32-byte BLAKE3 hash of `data`, computed on this thread; long inputs release the GIL."""
     return blake3(data).digest()
 
 
-def hash_tagged(context: str, *parts: "Buffer") -> bytes:
+def hash_tagged(context: str, *parts: Buffer) -> bytes:
     """Return the 32-byte hash of the concatenated `parts`, domain-separated by `context`.
 
     Parts are not delimited, so all but the last must have a fixed length.

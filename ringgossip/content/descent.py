@@ -144,7 +144,7 @@ class Deletion(NamedTuple):
     games: int
     since: int  # Every version from this sequence to that last one has them all.
 
-    def combined(self, other: "Deletion") -> "Deletion":
+    def combined(self, other: Deletion) -> Deletion:
         """Merge two findings, which may be about the same games."""
         return Deletion(max(self.games, other.games), max(self.since, other.since))
 

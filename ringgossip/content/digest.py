@@ -54,7 +54,7 @@ class _Node:
 
     __slots__ = ("children", "count", "hash")
 
-    def __init__(self, children: list["_Tree"], count: int) -> None:
+    def __init__(self, children: list[_Tree], count: int) -> None:
         self.children = children
         self.count = count
         self.hash: bytes | None = None
@@ -143,7 +143,7 @@ class Digest:
                 break
         return True
 
-    def copy(self) -> "Digest":
+    def copy(self) -> Digest:
         """Return a copy. Leaves are immutable, so they are shared."""
         other = Digest()
         other._top = _copy(self._top)
@@ -457,7 +457,7 @@ def answer(digest: Digest, payload: Payload, max_replies: int = MAX_REPLIES) -> 
     return step
 
 
-def _answer_hashes(digest: Digest, payload: Payload, writer: "_Writer") -> None:
+def _answer_hashes(digest: Digest, payload: Payload, writer: _Writer) -> None:
     bits, width, body, offset = payload.bits, payload.width, payload.body, writer.offset
     below = bits + width
     differing = []
@@ -482,7 +482,7 @@ def _answer_hashes(digest: Digest, payload: Payload, writer: "_Writer") -> None:
             writer.add_hashes(digest, below, child, 4 if few else 2)
 
 
-def _answer_ids(digest: Digest, payload: Payload, writer: "_Writer") -> None:
+def _answer_ids(digest: Digest, payload: Payload, writer: _Writer) -> None:
     for prefix, theirs in _ids(payload):
         if writer.full:
             return
@@ -497,7 +497,7 @@ def _answer_ids(digest: Digest, payload: Payload, writer: "_Writer") -> None:
             writer.add_wants(payload.bits, prefix, list(missing))
 
 
-def _answer_wants(digest: Digest, payload: Payload, writer: "_Writer") -> None:
+def _answer_wants(digest: Digest, payload: Payload, writer: _Writer) -> None:
     left = _MAX_SEARCHED
     for prefix, wanted in _ids(payload):
         # Bound the work that a peer can cause. We only offer ids of small nodes, so skip large ones, and stop

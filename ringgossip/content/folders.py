@@ -163,7 +163,7 @@ class Listing:
         parts = (self.parts(index * self.chunk_size, self.chunk_size) for index in bits_of(chunks))
         return {part.file for some in parts for part in some if part.file >= 0}
 
-    def lacking(self, files: Collection[int]) -> "Listing":
+    def lacking(self, files: Collection[int]) -> Listing:
         """Return the listing of a copy that lacks the files with these indices. Its stream is the same."""
         stored = copy.copy(self)
         stored.entries = tuple(
@@ -181,7 +181,7 @@ class Listing:
         """Whether the hidden names of a thin copy are free. An author may publish a copy of one."""
         return not any(entry.path.startswith(GAP_PREFIX) for entry in self.published)
 
-    def without(self, is_excluded: Callable[[str], bool]) -> "Listing":
+    def without(self, is_excluded: Callable[[str], bool]) -> Listing:
         """Return the listing of another folder, which lacks the excluded entries and the symlinks to them."""
         entries = [
             entry

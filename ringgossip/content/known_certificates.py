@@ -119,7 +119,7 @@ class Certificates:
         if known is None or (certificate.generation, peer_id) > (known.generation, known.peer_id):
             latest[certificate.name] = certificate
 
-    def copy_from(self, other: "Certificates") -> None:
+    def copy_from(self, other: Certificates) -> None:
         """Replace these certificates by those of another catalog."""
         self._certificates = dict(other._certificates)
         self._certificate_keys = dict(other._certificate_keys)

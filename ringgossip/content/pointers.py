@@ -30,12 +30,12 @@ class Target(NamedTuple):
     root: str  # its first digits, in hex
 
     @classmethod
-    def of(cls, kind: str, name: str, root: str) -> "Target":
+    def of(cls, kind: str, name: str, root: str) -> Target:
         """Return the target for a version whose root is given in hex."""
         return cls(kind, name.removesuffix("/"), root[:_ROOT_DIGITS])
 
     @classmethod
-    def parse(cls, text: str) -> "Target | None":
+    def parse(cls, text: str) -> Target | None:
         """Read `text`, which may be untrusted."""
         rest, _, root = text.rpartition("@")
         kind, _, name = rest.partition("/")

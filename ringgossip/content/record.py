@@ -103,12 +103,12 @@ class ArtifactKey(NamedTuple):
         return _key_hash(*self)
 
     @classmethod
-    def of_text(cls, text: str) -> "ArtifactKey":
+    def of_text(cls, text: str) -> ArtifactKey:
         """Return the key whose `text` this is, as in an event."""
         return cls(*text.split("/", 2))
 
     @classmethod
-    def parse(cls, text: str, named: Iterable[str] = ()) -> "ArtifactKey":
+    def parse(cls, text: str, named: Iterable[str] = ()) -> ArtifactKey:
         """Parse a user's `kind/origin/name`, given the peer's named kinds. Raises `UsageError`."""
         parts = text.split("/", 2)
         if len(parts) != 3:
@@ -224,7 +224,7 @@ class VersionAttributes(NamedTuple):
         """`resumed_from` and `resumed_at` of the author's latest runs, newest first."""
         return [(self.resumed_from, self.resumed_at), *_RUN.iter_unpack(self.earlier_runs)]
 
-    def resumed(self, last: int) -> "VersionAttributes":
+    def resumed(self, last: int) -> VersionAttributes:
         """Return the attributes of a run's first version, which follows the sequence `last`."""
         runs = _RUN.pack(self.resumed_from, self.resumed_at) + self.earlier_runs if last else b""
         runs = runs[: _MAX_EARLIER_RUNS * _RUN.size]
@@ -240,7 +240,7 @@ class VersionAttributes(NamedTuple):
         """Whether the author must not let the name expire, because that would end an offloaded version."""
         return bool(self.last_offloaded) or (self.offloaded and not (self.lifetime or self.series))
 
-    def without_expiry(self) -> "VersionAttributes":
+    def without_expiry(self) -> VersionAttributes:
         """Return these terms without those that end the name. A cutoff of other names keeps its series."""
         series = self.series if self.cutoff else 0
         return self._replace(lifetime=0, lifetime_from=0, series=series, newest=0, position=0)
@@ -722,7 +722,7 @@ def _key_problem(kind: str, origin: str, name: str) -> str | None:
 def _metadata_problem(packed: bytes) -> str | None:
     try:
         pairs = msgpack.unpackb(packed, object_pairs_hook=list)
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return "metadata is not valid msgpack"
     # An array can also decode to a list of pairs, so check the first byte for a map.
     if not isinstance(pairs, list) or not (0x80 <= packed[0] <= 0x8F or packed[0] in (0xDE, 0xDF)):

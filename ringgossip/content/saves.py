@@ -45,7 +45,7 @@ class SavedFile(NamedTuple):
     size: int
 
     @classmethod
-    def of(cls, record: Record) -> "SavedFile":
+    def of(cls, record: Record) -> SavedFile:
         return cls(record.name, record.root, record.size)
 
 

@@ -68,7 +68,7 @@ class Sets:
         self._root = None
         return self._digests[set_]
 
-    def copy_certificates(self, other: "Sets") -> None:
+    def copy_certificates(self, other: Sets) -> None:
         """Take over another catalog's digests of the certificates."""
         self._root = None
         for set_ in (CERTIFICATES, JOINED[CERTIFICATES]):

@@ -29,13 +29,13 @@ class Save(NamedTuple):
     digest: str
 
     @classmethod
-    def of(cls, contents: Sequence[Target]) -> "Save":
+    def of(cls, contents: Sequence[Target]) -> Save:
         """Return the save that consists of these contents, in the order of `shard_names`."""
         roots = "".join(content.root for content in contents)
         return cls(len(contents), hash_bytes(roots.encode())[:12].hex())
 
     @classmethod
-    def of_versions(cls, shards: Iterable[Record]) -> "Save":
+    def of_versions(cls, shards: Iterable[Record]) -> Save:
         """Like `of`, for published shards."""
         return cls.of([Target.of(shard.kind, shard.name, shard.root.hex()) for shard in shards])
 

@@ -54,7 +54,7 @@ class Step:
     shape: Counter[str]  # `saved`, counted by pattern
     time: tuple[int, int]  # its first publication, and the first time of a file
     is_joint: bool
-    before: "Step | None" = None
+    before: Step | None = None
     lacks_files: bool = False  # of the step before, even if the job has become smaller since
     is_partial: bool = False
 
@@ -67,7 +67,7 @@ class Step:
     def machines(self) -> set[str]:
         return {file.origin for file in self.saved}
 
-    def has_all_of(self, other: "Step") -> bool:
+    def has_all_of(self, other: Step) -> bool:
         return other.shape <= _shape(self.files)
 
     def absent_machines(self) -> list[str]:

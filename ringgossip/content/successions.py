@@ -9,10 +9,10 @@ All that is derived here depends only on the set of decisions, so every reader c
 """
 
 from collections.abc import Callable, Iterable
+from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from ringgossip._base.compat import StrEnum
 from ringgossip._base.remainder_names import DIGITS, source_name
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
@@ -76,7 +76,7 @@ def _parsed(text: str) -> Decision | None:
             Relation(relation), origin, file, int(began_at), int(sequence), heir, int(heir_began_at),
             bytes.fromhex(heir_key).hex(), int(attempt),
         )  # fmt: skip
-    except (ValueError, UsageError):
+    except ValueError, UsageError:
         return None
 
 

@@ -299,7 +299,7 @@ class Attachment:
 
     # --- shutdown ---------------------------------------------------------------------------------
 
-    def finish_first(self, work: "Future[Any]") -> None:
+    def finish_first(self, work: Future[Any]) -> None:
         """Delay the peer's shutdown until `work` is done."""
         self._unfinished.add(work)
         work.add_done_callback(self._unfinished.discard)

@@ -23,7 +23,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from ringgossip._base.compat import SAFE_PATH
 from ringgossip._base.processes import close_in_children
 from ringgossip.config import PeerConfig
 from ringgossip.config.environment import TOKEN_VARIABLE
@@ -44,13 +43,13 @@ class Started(NamedTuple):
     joined: bool  # a peer was already running on this folder, so the new process has exited
     settings: str  # the peer's configuration, pickled and base64-encoded
     child: socket.socket
-    process: "Process | None"
+    process: Process | None
 
 
 class Process:
     """The peer's process. A thread reaps it, so that it never becomes a zombie."""
 
-    def __init__(self, process: "subprocess.Popen[bytes]", errors: IO[bytes]) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
         self.ending = "runs"  # how the process exited, with the last line of its stderr
         self._process = process
         self._waiting = threading.Thread(
@@ -127,7 +126,7 @@ def start_peer(config: PeerConfig | Path | None, token: str = "", folder: str = 
 
 def _start_process(python: str, label: str, parent: socket.socket) -> Process:
     # Keep the script's folder off `sys.path`, so that its files cannot shadow modules such as `json`.
-    command = [python, *SAFE_PATH, child.__file__, label]
+    command = [python, "-P", child.__file__, label]
     # Capture stderr to report interpreter crashes. The child must not inherit our stderr: that may be a pipe
     # whose reader waits for EOF.
     memory = os.memfd_create("ringgossip") if hasattr(os, "memfd_create") else os.open(os.devnull, os.O_RDWR)
@@ -249,7 +248,7 @@ def guess_data(config: Path) -> str:
     """Guess the data folder from a node.yaml with a regex, without parsing it; return "" on failure."""
     try:
         found = _DATA.search(config.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     return os.path.abspath(config.parent / found["folder"]) if found else ""  # noqa: PTH100
 

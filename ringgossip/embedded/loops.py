@@ -4,14 +4,11 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
-from ringgossip._base.compat import cancelling, uncancel
 from ringgossip.api.client import Client
 from ringgossip.api.declaring import Call
 from ringgossip.errors import TimedOut
-
-T = TypeVar("T")
 
 
 class _HasDescriptor(Protocol):
@@ -69,7 +66,7 @@ async def converse(client: Client, call: Call, timeout: float = inf) -> Any:
         conversation.close()
 
 
-async def in_thread(work: Callable[[], T], *, shielded: bool = False) -> T:
+async def in_thread[T](work: Callable[[], T], *, shielded: bool = False) -> T:
     """Run blocking `work` in a thread. With `shielded`, wait for it even if the task is cancelled."""
     if in_trio():
         import trio
@@ -106,7 +103,7 @@ async def cancellable() -> AsyncIterator[Callable[[], None]]:
 
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
-    running, requested, before = True, False, cancelling(task)
+    running, requested, before = True, False, task.cancelling()
 
     def cancel() -> None:
         nonlocal requested
@@ -121,7 +118,7 @@ async def cancellable() -> AsyncIterator[Callable[[], None]]:
         yield cancel_soon
     except asyncio.CancelledError:
         # As in `asyncio.timeout`: re-raise if other code has cancelled the task too.
-        if not requested or uncancel(task) > before:
+        if not requested or task.uncancel() > before:
             raise
     finally:
         running = False

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ringgossip.api.client import Client
 from ringgossip.api.client import Listener as ClientListener
@@ -30,8 +30,6 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import Event
 from ringgossip.identity import Address
 
-T = TypeVar("T")
-
 
 class _Embedded(Verbs):
     """Base class of `Peer` and `BackgroundPeer`."""
@@ -43,7 +41,7 @@ class _Embedded(Verbs):
         """Arrive in another process, such as a pool's worker, as a client of the data folder."""
         return Client, (self._attachment.data,)
 
-    def __copy__(self) -> "_Embedded":
+    def __copy__(self) -> _Embedded:
         """Stay a peer within this process; `copy` would otherwise use `__reduce__`."""
         return type(self)(self._attachment)
 
@@ -67,7 +65,7 @@ class _Embedded(Verbs):
         """The data folder."""
         return Path(self._attachment.data)
 
-    def finish_first(self, work: "Future[Any]") -> None:
+    def finish_first(self, work: Future[Any]) -> None:
         """Delay the peer's shutdown until `work` is done."""
         self._attachment.finish_first(work)
 
@@ -80,7 +78,7 @@ class _Embedded(Verbs):
     def _call(self, call: Call) -> Any:
         return self._alive(lambda: self._attachment.client._call(call))
 
-    def _alive(self, work: Callable[[], T]) -> T:
+    def _alive[T](self, work: Callable[[], T]) -> T:
         """Run `work`. If the peer has died, restart it and retry once."""
         generation = self._attachment.generation
         try:
@@ -126,7 +124,7 @@ class Peer(_Embedded, Awaiting):
             raise await in_thread(partial(self._attachment.explain, error)) from None
 
     @asynccontextmanager
-    async def listen(self, *, opening: bool = False) -> AsyncIterator["Listener"]:
+    async def listen(self, *, opening: bool = False) -> AsyncIterator[Listener]:
         """Iterate over future events. A slow listener loses the oldest ones and gets an event with the count.
 
         With `opening`, also yield the events emitted during startup, if the peer has only just started.
@@ -146,7 +144,7 @@ class Listener:
         self._listener = listener
         self._attachment = attachment
 
-    def __aiter__(self) -> "Listener":
+    def __aiter__(self) -> Listener:
         return self
 
     async def __anext__(self) -> Event:

@@ -5,10 +5,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import partial
 from typing import Any, Final
 
-from ringgossip._base.compat import StrEnum
 from ringgossip.embedded.loops import in_thread
 from ringgossip.errors import OperationFailed, PeerGone, TimedOut, UsageError
 from ringgossip.facade.errors import builtin_errors
@@ -71,7 +71,7 @@ class SyncCoordinator:
         self._last_sync_times: dict[str, float] = {}
 
     @classmethod
-    def get_instance(cls) -> "SyncCoordinator":
+    def get_instance(cls) -> SyncCoordinator:
         """Return the process-wide coordinator."""
         return _coordinator
 

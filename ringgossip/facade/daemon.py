@@ -47,7 +47,7 @@ class AutoSyncConfig:
         vars(self).update(options)
 
     @classmethod
-    def from_config_file(cls, config_path: str | os.PathLike[str] | None = None) -> "AutoSyncConfig":
+    def from_config_file(cls, config_path: str | os.PathLike[str] | None = None) -> AutoSyncConfig:
         """Return the options for a peer that reads this file; by default the one in RINGGOSSIP_CONFIG."""
         return cls(file=config_path)
 
@@ -65,14 +65,14 @@ class _Flag(int):
 class _Done:
     """The result of a finished call that programs make both with and without `await`."""
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from ()
 
 
 class AutoSyncDaemon:
     """Background sync. The local peer acts as the daemon, and `start` makes sure that it is running."""
 
-    _instance: "AutoSyncDaemon | None" = None
+    _instance: AutoSyncDaemon | None = None
     _making = threading.Lock()
 
     def __init__(
@@ -106,7 +106,7 @@ class AutoSyncDaemon:
         type(self)._instance = self
 
     @classmethod
-    def get_instance(cls) -> "AutoSyncDaemon":
+    def get_instance(cls) -> AutoSyncDaemon:
         """Return the daemon made last, or make one."""
         with cls._making:
             return cls._instance if cls._instance is not None else cls()

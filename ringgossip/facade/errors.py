@@ -11,11 +11,9 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ringgossip.errors import PeerGone, RinggossipError, TimedOut
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _Builtin(RuntimeError):
@@ -56,7 +54,7 @@ def _translating() -> Iterator[None]:
         raise translated.with_traceback(error.__traceback__) from error.__cause__
 
 
-def builtin_errors(function: F) -> F:
+def builtin_errors[F: Callable[..., Any]](function: F) -> F:
     """Make the errors of a function, which may be async, also built-in ones."""
 
     def call(*arguments: Any, **keywords: Any) -> Any:

@@ -7,9 +7,9 @@ themselves. See `docs/guides/migrate-from-the-sync-daemon.md`.
 
 import contextlib
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import Any, NamedTuple
 
-from ringgossip._base.compat import StrEnum
 from ringgossip.embedded.loops import in_thread
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.facade.errors import builtin_errors

@@ -3,9 +3,9 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
 from typing import Any
 
-from ringgossip._base.compat import StrEnum
 from ringgossip.results import Artifact, SyncResult
 
 
@@ -27,7 +27,7 @@ class DaemonStatus(StrEnum):
     STOPPED = "stopped"
 
     @classmethod
-    def of(cls, health: Mapping[str, Any] | None) -> "DaemonStatus":
+    def of(cls, health: Mapping[str, Any] | None) -> DaemonStatus:
         """Return the state for a peer's health or status; STOPPED without one."""
         if not health:
             return cls.STOPPED
@@ -61,7 +61,7 @@ class SyncRequest:
 def _as_count(name: str) -> Any:
     """Return an operator of `Nodes` that acts on its length if the other operand is a number."""
 
-    def operator(self: "Nodes", other: object) -> Any:
+    def operator(self: Nodes, other: object) -> Any:
         if isinstance(other, int | float):
             return getattr(float(len(self)) if isinstance(other, float) else len(self), name)(other)
         return getattr(tuple(self), name, lambda other: NotImplemented)(other)
@@ -99,7 +99,7 @@ class SyncResponse:
     details: Mapping[str, Any]
 
     @classmethod
-    def of(cls, results: Sequence[SyncResult]) -> "SyncResponse":
+    def of(cls, results: Sequence[SyncResult]) -> SyncResponse:
         """Combine the results of the syncs that served one request."""
         # A kind without a matching artifact is a failure only if no other kind has one.
         results = [result for result in results if result.details["items"]] or results

@@ -9,6 +9,7 @@ import contextlib
 import inspect
 import threading
 import time
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from concurrent import futures
 from dataclasses import replace
@@ -100,7 +101,8 @@ class Subscription:
     def __init__(self, local: LocalPeer, callback: Callback) -> None:
         try:
             with contextlib.suppress(ValueError):  # Some built-in functions have no signature.
-                inspect.signature(callback).bind("", {})
+                # Its annotations may name types that are imported only for a type checker.
+                inspect.signature(callback, annotation_format=Format.FORWARDREF).bind("", {})
         except TypeError:
             raise UsageError(
                 f"{callback!r} must take two arguments: the event type and the payload"
@@ -122,7 +124,7 @@ class Subscription:
         if (listener := self._listener) is not None:
             listener.hang_up()
 
-    def __enter__(self) -> "Subscription":
+    def __enter__(self) -> Subscription:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -188,7 +190,7 @@ class Subscription:
             def in_trio_loop(call: Callable[[], Any]) -> bool:
                 try:
                     trio.from_thread.run(call, trio_token=token)
-                except (trio.RunFinishedError, trio.Cancelled):
+                except trio.RunFinishedError, trio.Cancelled:
                     return False
                 return True
 

@@ -33,7 +33,7 @@ def _warn_of_games_everywhere() -> None:
 class SyncFacade:
     """Single entry point for all sync operations."""
 
-    _instance: "SyncFacade | None" = None
+    _instance: SyncFacade | None = None
     _making = threading.Lock()
 
     def __init__(
@@ -54,7 +54,7 @@ class SyncFacade:
         self._subscriptions: WeakSet[Subscription] = WeakSet()  # An open one is kept alive by its thread.
 
     @classmethod
-    def get_instance(cls) -> "SyncFacade":
+    def get_instance(cls) -> SyncFacade:
         """Return the process-wide facade."""
         with cls._making:
             if cls._instance is None:

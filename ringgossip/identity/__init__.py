@@ -51,7 +51,7 @@ class Address(NamedTuple):
     port: int
 
     @classmethod
-    def parse(cls, text: str, default_port: int | None = None) -> "Address":
+    def parse(cls, text: str, default_port: int | None = None) -> Address:
         """Parse `host:port`, `[v6]:port` or, given a default port, a bare host.
 
         Raises `UsageError` for a malformed address.

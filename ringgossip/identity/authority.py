@@ -392,7 +392,7 @@ def _refuse_foreign(target: Path, folder: Path, authority: AuthorityCertificate,
     elsewhere = "give -o another folder"
     try:
         held = NodeCertificate.parse(single_pem((target / NODE_CERTIFICATE).read_bytes()))
-    except (FileNotFoundError, PeerMisbehaved, ValueError):
+    except FileNotFoundError, PeerMisbehaved, ValueError:
         raise CredentialsError(f"{target} holds credentials that cannot be read: {elsewhere}") from None
     if authority.verify(held) is not None:
         raise CredentialsError(f"{target} holds credentials of another cluster, {held.cluster}: {elsewhere}")
@@ -422,8 +422,8 @@ def certificate_builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(secrets.randbits(63) | 1)
-        .not_valid_before(dt.datetime.fromtimestamp(int(start), dt.timezone.utc))
-        .not_valid_after(dt.datetime.fromtimestamp(int(end), dt.timezone.utc))
+        .not_valid_before(dt.datetime.fromtimestamp(int(start), dt.UTC))
+        .not_valid_after(dt.datetime.fromtimestamp(int(end), dt.UTC))
     )
 
 
@@ -450,7 +450,7 @@ def _read_ledger(folder: Path, key: Ed25519PrivateKey) -> dict[str, int]:
         ledger = json.loads(content)
         generations = dict(ledger["generations"])
         key.public_key().verify(bytes.fromhex(ledger["signature"]), _LEDGER_DOMAIN + _canonical(generations))
-    except (ValueError, KeyError, TypeError, InvalidSignature):
+    except ValueError, KeyError, TypeError, InvalidSignature:
         raise CredentialsError(f"{folder / LEDGER} is damaged: {remedy}") from None
     return generations
 

@@ -105,7 +105,7 @@ def unpack_rights(packed: bytes | None) -> Rights:
         return None
     try:
         rights = msgpack.unpackb(packed, use_list=False)[0]
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         return NOTHING
     if type(rights) is not tuple or not all(type(right) is str for right in rights):
         return NOTHING
@@ -186,7 +186,7 @@ class Grant:
     reads: Rights = None  # what they may read
 
     @classmethod
-    def parse(cls, der: bytes) -> "Grant":
+    def parse(cls, der: bytes) -> Grant:
         """Parse a grant without verifying it. Raises `PeerMisbehaved` if it is malformed."""
         parts = _parts(der)
         items = _unpacked(parts.extension)
@@ -213,7 +213,7 @@ class Grant:
         """Return the bytes that a joining node signs, so that other token holders cannot replace it."""
         return _JOIN_DOMAIN + generation.to_bytes(4, "big") + self.der
 
-    def fault_of(self, certificate: "NodeCertificate", consent: bytes) -> str | None:
+    def fault_of(self, certificate: NodeCertificate, consent: bytes) -> str | None:
         """Return how a certificate signed with the token's key violates this grant, or None."""
         if certificate.name != self.name_of(certificate.public_key_bytes):
             return "its name is not derived from its key"
@@ -246,7 +246,7 @@ class NodeCertificate:
     reads: Rights = None  # what it may read, besides its own publications
 
     @classmethod
-    def parse(cls, der: bytes) -> "NodeCertificate":
+    def parse(cls, der: bytes) -> NodeCertificate:
         """Parse an untrusted certificate of at most 1024 bytes, without verifying it.
 
         Times are Unix seconds. Raises `PeerMisbehaved` if it is malformed.
@@ -296,7 +296,7 @@ class AuthorityCertificate:
     subject_der: bytes
 
     @classmethod
-    def known_by(cls, public_key: bytes, grant: bytes) -> "AuthorityCertificate":
+    def known_by(cls, public_key: bytes, grant: bytes) -> AuthorityCertificate:
         """Reconstruct the authority's certificate from its public key and a grant that it signed."""
         return cls.parse(_anchor(x509.load_der_x509_certificate(grant).issuer, public_key))
 
@@ -310,7 +310,7 @@ class AuthorityCertificate:
         return _anchor(x509.load_der_x509_certificate(self.der).subject, self.public_key_bytes)
 
     @classmethod
-    def parse(cls, der: bytes) -> "AuthorityCertificate":
+    def parse(cls, der: bytes) -> AuthorityCertificate:
         """Parse an authority's certificate. Raises `PeerMisbehaved` for anything else."""
         parts = _parts(der)
         if not parts.may_sign:
@@ -351,7 +351,7 @@ class AuthorityCertificate:
         fault = grant.fault_of(certificate, _joined(parts.extension)[0])
         return None if fault is None else f"certificate of {certificate.name!r} is invalid: {fault}"
 
-    def _signed(self, parts: "_Parts") -> bool:
+    def _signed(self, parts: _Parts) -> bool:
         return parts.issuer_der == self.subject_der and _issued(self.public_key_bytes, parts)
 
 
@@ -366,9 +366,9 @@ def _anchor(name: x509.Name, public_key: bytes) -> bytes:
         .issuer_name(name)
         .public_key(Ed25519PublicKey.from_public_bytes(public_key))
         .serial_number(1)
-        .not_valid_before(dt.datetime(1970, 1, 1, tzinfo=dt.timezone.utc))
+        .not_valid_before(dt.datetime(1970, 1, 1, tzinfo=dt.UTC))
         # This date means "no expiry" (RFC 5280, 4.1.2.5).
-        .not_valid_after(dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.timezone.utc))
+        .not_valid_after(dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC))
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
     )
     return builder.sign(Ed25519PrivateKey.from_private_bytes(bytes(32)), None).public_bytes(Encoding.DER)
@@ -453,7 +453,7 @@ def _unpacked(extension: bytes | None) -> tuple[Any, ...]:
     """Return the array in our extension, or () if malformed. Later versions may append to the array."""
     try:
         items = msgpack.unpackb(extension or b"", use_list=False)
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         items = ()
     return items if type(items) is tuple else ()
 
@@ -478,6 +478,6 @@ def _verified(issuer: bytes, signature: bytes, body: bytes) -> bool:
 def _signed_by(public_key: bytes, signature: bytes, data: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, data)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -77,8 +76,6 @@ _NO_SECRET = b"ringgossip joined by a token 1\0"
 # X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name. Source: OpenSSL, X509_VERIFY_PARAM_set_flags(3).
 _NO_CHECK_TIME = 0x200000
 
-_T = TypeVar("_T")
-
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
@@ -107,7 +104,7 @@ class Credentials:
     @classmethod
     def load(
         cls, folder: Path, wall: Callable[[], float] = time.time, *, extendable: bool = False
-    ) -> "Credentials":
+    ) -> Credentials:
         """Load a folder written by `enroll` or by joining with a token.
 
         With `extendable`, an expired token is accepted, and the caller finds out whether it was extended.
@@ -147,7 +144,7 @@ class Credentials:
                 gossip_keys = KeyRing.parse(text)
             else:
                 gossip_keys = KeyRing.generate()
-        except (UsageError, UnicodeDecodeError):
+        except UsageError, UnicodeDecodeError:
             raise CredentialsError.because(f"{folder / GOSSIP_KEYS} is damaged", again) from None
         try:
             # Create both contexts now: the files may be gone by the time of the first link.
@@ -257,7 +254,7 @@ _TLS_ALERTS = {
 }
 
 
-def _certificate(parse: Callable[[bytes], _T], path: Path, remedy: str) -> _T:
+def _certificate[T](parse: Callable[[bytes], T], path: Path, remedy: str) -> T:
     content = read_file(path, secret=False, remedy=remedy)
     try:
         return parse(first_pem(content))

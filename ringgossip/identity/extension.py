@@ -32,13 +32,13 @@ class Extension:
     packed: bytes = field(repr=False)
 
     @classmethod
-    def sign(cls, cluster: str, token: str, not_after: int, sign: Callable[[bytes], bytes]) -> "Extension":
+    def sign(cls, cluster: str, token: str, not_after: int, sign: Callable[[bytes], bytes]) -> Extension:
         """Create an order, signed with the authority's `sign` function."""
         signature = sign(_signed_bytes(cluster, token, not_after))
         return cls(token, not_after, msgpack.packb([token, not_after, signature]))
 
     @classmethod
-    def read(cls, packed: bytes, cluster: str, verify: Callable[[bytes, bytes], bool]) -> "Extension":
+    def read(cls, packed: bytes, cluster: str, verify: Callable[[bytes, bytes], bool]) -> Extension:
         """Decode and verify an order. Raises `PeerMisbehaved`.
 
         `verify(signature, data)` returns whether the authority signed `data`.
@@ -68,7 +68,7 @@ def _fields(packed: bytes) -> tuple[str, int, bytes]:
         raise damaged
     try:
         token, not_after, signature, *_ = msgpack.unpackb(packed, use_list=False)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         raise damaged from None
     if type(token) is not str or type(signature) is not bytes:
         raise damaged

@@ -164,7 +164,7 @@ def private_key_from_pem(content: bytes, path: Path, remedy: str) -> Ed25519Priv
         raise CredentialsError.because(
             f"{path} has a password, which a peer cannot ask for", remedy
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise CredentialsError.because(f"{path} is damaged", remedy) from None
     if not isinstance(key, Ed25519PrivateKey):
         raise CredentialsError.because(f"{path} is not an Ed25519 key", remedy)

@@ -47,12 +47,12 @@ class KeyRing:
             raise UsageError("a key ring needs at least one gossip key")
 
     @classmethod
-    def generate(cls) -> "KeyRing":
+    def generate(cls) -> KeyRing:
         """Return a ring with one new random key."""
         return cls([secrets.token_bytes(KEY_BYTES)])
 
     @classmethod
-    def parse(cls, text: str) -> "KeyRing":
+    def parse(cls, text: str) -> KeyRing:
         """Parse the output of `text()`. Raises `UsageError`, whose message never contains a key."""
         lines = text.split()
         try:
@@ -136,7 +136,7 @@ class KeyRing:
             if name != self._used:
                 self._ended.setdefault(name)
 
-    def take_over(self, kept: "KeyRing") -> None:
+    def take_over(self, kept: KeyRing) -> None:
         """Adopt the state of `kept`, and keep accepting our keys that it lacks.
 
         If `kept` is full, those keys are dropped: `kept` has evicted them, and other members send us any
@@ -170,20 +170,20 @@ class KeyOrder:
     packed: bytes = field(repr=False)
 
     @classmethod
-    def sign(cls, cluster: str, number: int, key: bytes, sign: Callable[[bytes], bytes]) -> "KeyOrder":
+    def sign(cls, cluster: str, number: int, key: bytes, sign: Callable[[bytes], bytes]) -> KeyOrder:
         """Create an order, signed with the authority's `sign` function."""
         signature = sign(_signed_bytes(cluster, number, key))
         return cls(number, key, msgpack.packb([number, key, signature]))
 
     @classmethod
-    def read(cls, packed: bytes, cluster: str, verify: Callable[[bytes, bytes], bool]) -> "KeyOrder":
+    def read(cls, packed: bytes, cluster: str, verify: Callable[[bytes, bytes], bool]) -> KeyOrder:
         """Decode and verify an order. Raises `PeerMisbehaved`.
 
         `verify(signature, data)` returns whether the authority signed `data`.
         """
         try:
             number, key, signature = msgpack.unpackb(packed, use_list=False)
-        except (ValueError, TypeError, msgpack.UnpackException):
+        except ValueError, TypeError, msgpack.UnpackException:
             raise PeerMisbehaved("an order for a gossip key is damaged") from None
         fits = type(number) is int and 0 <= number < 2**63 and type(key) is bytes and len(key) == KEY_BYTES
         if (

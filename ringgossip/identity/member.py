@@ -1,8 +1,8 @@
 """A member of the cluster as the protocol sees it. Programs get `results.Member`, with the same fields."""
 
 from dataclasses import dataclass
+from enum import StrEnum
 
-from ringgossip._base.compat import StrEnum
 from ringgossip.identity import Address, PeerId
 
 

@@ -179,7 +179,7 @@ def read_token(text: str) -> Token:
         raise UsageError(f"this token was changed since it was made: {_COPY_ADVICE}")
     try:
         return _token(*msgpack.unpackb(body, use_list=False)[:5])
-    except (ValueError, TypeError, KeyError, PeerMisbehaved, msgpack.UnpackException):
+    except ValueError, TypeError, KeyError, PeerMisbehaved, msgpack.UnpackException:
         # `from None`, because the original exception may quote the token.
         raise UsageError("this token has invalid contents: make a new one with `ringgossip token`") from None
 
@@ -212,7 +212,7 @@ def _decoded(text: str) -> bytes:
         text = text[:-1]
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise UsageError(f"this token contains an invalid character: {_COPY_ADVICE}") from None
 
 
@@ -378,7 +378,7 @@ def _held(folder: Path) -> _Held:
     key = private_key_from_pem(read_file(path, secret=True, remedy=remedy), path, remedy)
     try:
         certificate = NodeCertificate.parse(first_pem((folder / NODE_CERTIFICATE).read_bytes()))
-    except (FileNotFoundError, PeerMisbehaved, ValueError):
+    except FileNotFoundError, PeerMisbehaved, ValueError:
         return _Held(key, None)  # keep the key: the name is derived from it
     return _Held(key, certificate)
 

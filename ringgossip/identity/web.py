@@ -98,7 +98,7 @@ def _is_due(folder: Path, names: Iterable[str]) -> bool:
     ours = [attribute.value for attribute in found.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
     if ours != [_OURS] or found.issuer != found.subject:
         return False
-    if found.not_valid_after_utc - dt.datetime.now(dt.timezone.utc) < _RENEW:
+    if found.not_valid_after_utc - dt.datetime.now(dt.UTC) < _RENEW:
         return True
     covered = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return not set(_alternatives(names)) <= set(covered)
@@ -114,7 +114,7 @@ def _make(folder: Path, names: Iterable[str]) -> None:
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         write_atomic(folder / KEY, pem, PRIVATE)
     subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, _OURS)])
-    now = dt.datetime.now(dt.timezone.utc)
+    now = dt.datetime.now(dt.UTC)
     certificate = (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -10,11 +10,11 @@
 #
 # `ringgossip token` prints a TOKEN; for a machine that only plays, add `--reads models`.
 # `ringgossip export compose` prints the equivalent Compose file.
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 COPY . /src
 RUN pip install --no-cache-dir --prefix=/install /src
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 COPY --from=build /install /usr/local
 # ssh is for the route of that name; rsync for shared folders with `fetch:`.
 # hadolint ignore=DL3008

@@ -40,18 +40,18 @@ prefix="${RINGGOSSIP_PREFIX:-$(writable_or /opt/ringgossip "$PWD/.ringgossip-pro
 
 # --- installing ---
 
-# Make an environment with Python 3.10 or later. If the image has none, fetch one with conda or uv.
+# Make an environment with Python 3.14 or later. If the image has none, fetch one with conda or uv.
 make_environment() {
-    for python in python3 python3.15 python3.14 python3.13 python3.12 python3.11 python3.10; do
-        "$python" -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2> /dev/null &&
+    for python in python3 python3.15 python3.14; do
+        "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2> /dev/null &&
             "$python" -m venv --clear "$prefix/env" && return
     done
     for conda in micromamba mamba conda; do
         command -v "$conda" > /dev/null && rm -rf "$prefix/env" &&
-            "$conda" create -qy -p "$prefix/env" --override-channels -c conda-forge python=3.12 pip && return
+            "$conda" create -qy -p "$prefix/env" --override-channels -c conda-forge python=3.15 pip && return
     done
     python3 -m pip install --quiet --upgrade --target "$prefix/uv" uv && rm -rf "$prefix/env" &&
-        "$prefix/uv/bin/uv" venv --quiet --python 3.12 "$prefix/env" &&
+        "$prefix/uv/bin/uv" venv --quiet --python 3.15 "$prefix/env" &&
         "$prefix/env/bin/python" -m ensurepip > /dev/null
 }
 
@@ -80,7 +80,7 @@ install_ringgossip() {
     fi
     [ ! -x "$prefix/bin/ringgossip" ] || return 0
     if ! make_environment; then
-        echo "ringgossip needs Python 3.10 or later, and none could be installed: add one to the image" >&2
+        echo "ringgossip needs Python 3.14 or later, and none could be installed: add one to the image" >&2
         return 1
     fi
     install_package || return

@@ -35,7 +35,7 @@ class BufferPool:
         self._line: deque[tuple[int, Callable[[memoryview], bool]]] = deque()
 
     @staticmethod
-    def per_core(bodies: int) -> "BufferPool":
+    def per_core(bodies: int) -> BufferPool:
         """Return a pool with this many bodies of a MiB for each core: few, so that they stay in its cache."""
         cores = min(max(usable_cores(), _MIN_CORES), _MAX_CORES)
         return BufferPool(bodies * cores * (2**20 + SPARE_BYTES))
@@ -99,7 +99,7 @@ class BufferPool:
                 return None
         return order.buffer
 
-    def _give_up(self, order: "_Order") -> None:
+    def _give_up(self, order: _Order) -> None:
         buffer = order.refuse()
         if buffer is not None:
             self.give(buffer)

@@ -138,7 +138,7 @@ class Datagrams:
             self._unsent.append((packet, sockaddr))
             self._has_unsent.set()
             return
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             # No route, blocked by a firewall, or port 0: treat the datagram as lost.
             self._host.count("datagrams_unsent")
             return

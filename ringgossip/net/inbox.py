@@ -55,7 +55,7 @@ class BodyResult:
     wrong: tuple[int, ...] = ()  # The wrong chunks of a span, whose others were written.
 
     @staticmethod
-    def of(error: Exception) -> "BodyResult":
+    def of(error: Exception) -> BodyResult:
         """Return the verdict on a body whose writer raised `error`."""
         if isinstance(error, SpanDamaged):
             return BodyResult(False, wrong=error.wrong)

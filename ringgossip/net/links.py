@@ -399,7 +399,7 @@ class Links:
                     await trio.sleep(_OFFER_POLL)
                 attached = await found[0].streams.accept(sock, letter, token)
             return None
-        except (OSError, trio.TooSlowError, PeerMisbehaved, UnsupportedAlgorithm, ValueError):
+        except OSError, trio.TooSlowError, PeerMisbehaved, UnsupportedAlgorithm, ValueError:
             return Refused("it opened a connection for chunks that no link announced", stranger=True)
         finally:
             if not attached:

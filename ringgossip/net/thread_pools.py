@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -22,8 +22,6 @@ from ringgossip._base.cores import usable_cores
 from ringgossip._base.progress import ThreadProgress
 from ringgossip.errors import OperationFailed, PeerGone
 
-T = TypeVar("T")
-A = TypeVar("A")
 Call = Callable[[], None]
 # Replaces the threads: it gets a pool's name and a job, and runs each pool's jobs in order.
 Executor = Callable[[str, Call], None]
@@ -122,7 +120,7 @@ class Workers:
         self.progress: ThreadProgress | None = None  # Set it on a pool of one thread to follow its jobs.
         self._closed = False
 
-    def submit(
+    def submit[T](
         self, job: Callable[[], T], done: Callable[[T], None], failed: Callable[[Exception], None]
     ) -> None:
         """Run `job` in a thread, then `done(result)` or `failed(error)` in trio's thread.
@@ -150,7 +148,7 @@ class Workers:
         else:
             self.mailbox.executor(self._name, work)
 
-    async def call(self, job: Callable[[], T], unwanted: Callable[[T], None] | None = None) -> T:
+    async def call[T](self, job: Callable[[], T], unwanted: Callable[[T], None] | None = None) -> T:
         """Run `job` in a thread and return its result or raise its error.
 
         A cancelled wait does not stop the job; its result goes to `unwanted` then, in trio's thread.
@@ -214,7 +212,7 @@ class Workers:
         return not any(thread.is_alive() for thread in self._threads)
 
 
-class Batches(Generic[A, T]):
+class Batches[A, T]:
     """Batches work items: those submitted while one batch runs form the next."""
 
     def __init__(self, workers: Workers, work: Callable[[list[A]], Sequence[T | Exception]]) -> None:

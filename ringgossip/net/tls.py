@@ -151,7 +151,7 @@ class TlsStream:
         """Send the TLS close_notify alert if that does not block, to mark a deliberate close."""
         try:
             self.socket.unwrap()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # We do not wait for the peer's alert, and the connection may already be gone.
 
     async def end_refused(self) -> None:

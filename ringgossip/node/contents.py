@@ -121,14 +121,14 @@ class Contents:
                 self._hashes[key] = found.hexdigest()
             return self._hashes[key]
 
-    def _hash(self, record: Record, found: "hashlib._Hash", start: int, stop: int) -> None:
+    def _hash(self, record: Record, found: hashlib._Hash, start: int, stop: int) -> None:
         size = record.chunk_size
         buffer = memoryview(bytearray(size))
         for index in range(start // size, -(-stop // size)):
             chunk = self._engine.store.read_chunk(record.root, index, buffer)
             found.update(chunk[max(0, start - index * size) : stop - index * size])
 
-    async def read(self, record: Record, spans: Spans) -> AsyncGenerator[memoryview, None]:
+    async def read(self, record: Record, spans: Spans) -> AsyncGenerator[memoryview]:
         """Yield the bytes of a version in the given (start, stop) spans.
 
         Raises `StoreError` if the copy is gone or damaged, and `OperationFailed` if the send budget runs out.
@@ -138,7 +138,7 @@ class Contents:
                 async for piece in pieces:
                     yield piece
 
-    async def _read(self, record: Record, start: int, stop: int) -> AsyncGenerator[memoryview, None]:
+    async def _read(self, record: Record, start: int, stop: int) -> AsyncGenerator[memoryview]:
         engine, size = self._engine, record.chunk_size
         step = max(1, _READ_BYTES // size)
         firsts = range(start // size, -(-stop // size), step)

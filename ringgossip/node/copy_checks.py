@@ -127,7 +127,7 @@ class CopyChecks:
             columns = await self._pools.copiers.call(
                 partial(dropped_columns, path, versions, missing[0], self.stop.is_set)
             )
-        except (sqlite3.Error, OSError, OperationFailed, UnicodeError):
+        except sqlite3.Error, OSError, OperationFailed, UnicodeError:
             return ""  # The other version was replaced meanwhile. The result of the comparison stands.
         if not columns:
             return ""

@@ -46,7 +46,7 @@ class EventQueue:
         self._closed = True
         self._ready.set()
 
-    def __aiter__(self) -> "EventQueue":
+    def __aiter__(self) -> EventQueue:
         return self
 
     async def __anext__(self) -> Event:

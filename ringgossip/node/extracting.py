@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple, TypeVar
+from typing import BinaryIO, Final, NamedTuple
 
 import trio
 
@@ -31,8 +31,6 @@ from ringgossip.storage.store import MIN_FREE_BYTES, Store
 INTERVAL: Final = 5.0
 _ROUNDS_PER_SWEEP: Final = 12
 _MAX_ATTEMPTS: Final = 3  # A new version may take the successor's path just as we open it.
-
-_T = TypeVar("_T")
 
 
 class _Changed(OperationFailed):
@@ -74,9 +72,9 @@ def watched(store: Store, record: Record, changed: Path | None = None) -> Iterat
             file.require(os.fstat(opened.fileno()))  # A change also explains any error of SQLite.
 
 
-async def read_verified(
-    engine: Engine, records: Sequence[Record], read: Callable[[], _T], attempts: int = _MAX_ATTEMPTS
-) -> _T:
+async def read_verified[T](
+    engine: Engine, records: Sequence[Record], read: Callable[[], T], attempts: int = _MAX_ATTEMPTS
+) -> T:
     """Verify our copies, and call a blocking function that has them `watched`; again if one changes."""
     for record in records:
         if not await engine.copies.verify(record, math.inf):

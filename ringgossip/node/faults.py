@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from ringgossip._base.backoff import Backoff
-from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip._base.installation import replacement
 from ringgossip._base.log import log
 from ringgossip.errors import PeerGone

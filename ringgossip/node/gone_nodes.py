@@ -154,5 +154,5 @@ def _load(file: Path) -> dict[str, Absence]:
     try:
         rows = json.loads(file.read_bytes()).items()
         return {name: Absence(float(seconds), int(published_at)) for name, (seconds, published_at) in rows}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}

@@ -108,7 +108,7 @@ class Housekeeping:
                     continue
                 budget = rate * SCRUB_INTERVAL * (1 if moved == before else BUSY_SHARE)
                 scrubbed = await self._workers.call(partial(self._store.scrub_next, int(budget), is_resting))
-            except (StoreError, OperationFailed):
+            except StoreError, OperationFailed:
                 continue  # Disk and index errors are reported elsewhere; a lack of threads is temporary.
             self._host.count("scrubbed_bytes", scrubbed.length)
             self._host.count("damaged_copies", len(scrubbed.damaged))

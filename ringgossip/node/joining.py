@@ -16,9 +16,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from ringgossip._base.compat import sqlite_code
 from ringgossip._base.locations import CREDENTIALS, default_data
 from ringgossip._base.log import log
+from ringgossip._base.sqlite_errors import sqlite_code
 from ringgossip.config import PeerConfig
 from ringgossip.config.environment import TOKEN_VARIABLE, existing_config
 from ringgossip.errors import ConfigError, OperationFailed, PeerMisbehaved, RinggossipError, UsageError

@@ -15,7 +15,6 @@ from threading import Lock
 import trio
 
 from ringgossip._base import disks
-from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip._base.descriptors import raise_descriptor_limit
 from ringgossip._base.log import log
 from ringgossip._base.volumes import Volume

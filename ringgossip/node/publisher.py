@@ -307,7 +307,7 @@ class Publisher:
                     del self._turns[key]
 
     @cached_property
-    def _names(self) -> "OwnNames":
+    def _names(self) -> OwnNames:
         core = self._engine.core
         names = OwnNames(core.name, self._is_listed, self._is_archived)
         for record in core.query.authored(core.name).values():

@@ -360,7 +360,7 @@ def sync_result(report: SyncReport, request: SyncRequest) -> SyncResult:
     )
 
 
-def _sentence(report: SyncReport, request: SyncRequest, counts: "Counter[str]") -> str:
+def _sentence(report: SyncReport, request: SyncRequest, counts: Counter[str]) -> str:
     if report.errors:
         return report.errors[0]
     if not report.rows:

@@ -103,7 +103,7 @@ def url_notices(url: str) -> list[Notice]:
     """Return a notice if `url` responds with status 200."""
     try:
         _call(url)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [(url, None)]
 
@@ -119,7 +119,7 @@ def provider_notices(provider: str, endpoint: str | None) -> list[Notice]:
         texts = service.poll(base)
     except OSError as error:
         raise OperationFailed(f"no answer from {base}: {error.strerror or error}") from None
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise OperationFailed(f"{base} does not answer as {provider} documents it") from None
     return [(f"{provider}: {text}", service.seconds) for text in texts]
 
@@ -225,7 +225,7 @@ def _azure_name(endpoint: str, headers: Mapping[str, str]) -> str | None:
     """Return this VM's name, or None if it is unavailable; the caller then treats every event as ours."""
     try:
         name = _call(f"{endpoint}/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return name.strip().casefold() or None
 

@@ -206,7 +206,7 @@ class AcceptBody:
     hash: bytes
     span: tuple[int, ...] = ()  # the length of each chunk, if there are several
 
-    def split(self) -> "list[AcceptBody]":
+    def split(self) -> list[AcceptBody]:
         """Return one body for each chunk."""
         hashes = (self.hash[at : at + HASH_BYTES] for at in range(0, len(self.hash), HASH_BYTES))
         return [

@@ -137,7 +137,7 @@ class MemberRow(NamedTuple):
     @classmethod
     def of(
         cls, peer: PeerId, addresses: Iterable[Address], ephemeral: bool, has_left: bool = False
-    ) -> "MemberRow":
+    ) -> MemberRow:
         """Return the row of a member."""
         words = ["ephemeral"] * ephemeral + ["left"] * has_left
         return cls(" ".join(words), peer.hex(), " ".join(map(str, addresses)))
@@ -147,7 +147,7 @@ class MemberRow(NamedTuple):
         try:
             addresses = tuple(map(Address.parse, self.addresses.split()))
             return PeerId(bytes.fromhex(self.peer)), addresses, "ephemeral" in self.kind, "left" in self.kind
-        except (ValueError, UsageError):
+        except ValueError, UsageError:
             return None
 
 

@@ -331,7 +331,7 @@ class ProtocolSettings:
     replicas: ReplicaSettings = field(default_factory=ReplicaSettings)
     rules: RuleSettings = field(default_factory=RuleSettings)
 
-    def with_values(self, values: Mapping[str, object]) -> "ProtocolSettings":
+    def with_values(self, values: Mapping[str, object]) -> ProtocolSettings:
         """Return a copy with some settings overridden by name, such as `{"gossip.fanout": 5}`.
 
         Raise `UsageError` with one `name: problem` line for each unknown name or invalid value.

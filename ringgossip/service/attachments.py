@@ -29,7 +29,7 @@ MAX_ATTACHED = 1000
 _STANDALONE = "standalone"
 
 
-def standalone() -> "Attachments":
+def standalone() -> Attachments:
     """Return the attachments of a standalone peer: a permanent entry keeps the peer running."""
     attachments = Attachments()
     attachments.attach(_STANDALONE)
@@ -58,7 +58,7 @@ class Attachments:
             "hand_over": Handler(_hand_over, waits=True),
         }
 
-    def attach(self, program: str, connection: "trio.socket.SocketType | None" = None) -> None:
+    def attach(self, program: str, connection: trio.socket.SocketType | None = None) -> None:
         """Register a program, and keep its `connection` open until it detaches or the peer has stopped.
 
         Raises `PeerGone` if the peer is already shutting down.
@@ -148,7 +148,7 @@ async def _hand_over(peer: "Peer", given: Mapping[str, Any], talk: Conversation)
     return [text for text, level in said if level != "info"]
 
 
-async def _cancel_on_exit(connection: "trio.socket.SocketType", scope: trio.CancelScope) -> None:
+async def _cancel_on_exit(connection: trio.socket.SocketType, scope: trio.CancelScope) -> None:
     """Cancel `scope` when the client process exits, even if a forked child still holds its socket."""
     peercred = getattr(socket, "SO_PEERCRED", None)
     if peercred is None or not hasattr(os, "pidfd_open"):

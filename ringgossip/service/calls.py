@@ -27,7 +27,7 @@ class Conversation(Protocol):
     """A handler's channel to the calling program, for messages sent before the result."""
 
     @property
-    def socket(self) -> "trio.socket.SocketType":
+    def socket(self) -> trio.socket.SocketType:
         """The connection to the calling program."""
 
     async def send(self, message: Mapping[str, Any]) -> None:

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.service.calls import CALLS, Conversation, Handler, HangUp, Run
 from ringgossip.service.socket_path import bound_socket
@@ -108,7 +107,7 @@ class _Server:
             with connection.scope:
                 async with connection.stream:
                     await self._converse(connection)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, HangUp, PeerMisbehaved):
+        except trio.BrokenResourceError, trio.ClosedResourceError, HangUp, PeerMisbehaved:
             # The client disconnected or broke the protocol; neither is a fault of this peer.
             pass
         except Exception as error:
@@ -174,7 +173,7 @@ class _Talk(Conversation):
         self._lock = trio.Lock()
 
     @property
-    def socket(self) -> "trio.socket.SocketType":
+    def socket(self) -> trio.socket.SocketType:
         return self._connection.stream.socket
 
     async def send(self, message: Mapping[str, Any]) -> None:
@@ -185,7 +184,7 @@ class _Talk(Conversation):
                 with trio.fail_after(self._connection.timeout) as scope:
                     scope.shield = True
                     await self._connection.stream.send_all(pack(message))
-            except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+            except trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError:
                 raise HangUp from None
 
     async def during(self, name: str, run: Run, peer: "Peer", arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -223,7 +222,7 @@ class _Talk(Conversation):
                 lines.feed(data)
                 if lines.size > MAX_REQUEST:
                     return
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
 
 
@@ -237,7 +236,7 @@ async def _turn_away(stream: trio.SocketStream) -> None:
                 pass
 
 
-def _same_user(connected: "trio.socket.SocketType") -> bool:
+def _same_user(connected: trio.socket.SocketType) -> bool:
     """Return whether the client runs as our user or as root, according to `SO_PEERCRED`."""
     peercred = getattr(socket, "SO_PEERCRED", None)
     if peercred is None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import trio
 
-from ringgossip._base.compat import BaseExceptionGroup
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer

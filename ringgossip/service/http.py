@@ -69,7 +69,7 @@ class Download:
     status: int
     headers: tuple[tuple[str, str], ...]
     length: int
-    pieces: Callable[[], AsyncGenerator[memoryview, None]]
+    pieces: Callable[[], AsyncGenerator[memoryview]]
 
 
 class BrokenOff(Exception):
@@ -103,7 +103,7 @@ class HostCheck:
         self._listed = set(map(_plain_name, listed))
         self._names = {"localhost", *self._listed, *map(_plain_name, ours)}
 
-    def refusal(self, path: str, headers: Sequence[tuple[bytes, bytes]], is_remote: bool) -> "Page | None":
+    def refusal(self, path: str, headers: Sequence[tuple[bytes, bytes]], is_remote: bool) -> Page | None:
         """Return the page to send instead of the requested one; None if the request is accepted."""
         if path in MONITOR_PAGES and not self._local:
             return None

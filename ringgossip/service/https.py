@@ -186,7 +186,7 @@ class Files:
         spans = file.part(start, stop)
         return Download(status, about, stop - start, lambda: self._read(file, spans))
 
-    async def _read(self, file: _ServedFile, spans: Spans) -> AsyncGenerator[memoryview, None]:
+    async def _read(self, file: _ServedFile, spans: Spans) -> AsyncGenerator[memoryview]:
         try:
             async with aclosing(self._contents.read(file.record, spans)) as pieces:
                 async for piece in pieces:
@@ -242,7 +242,7 @@ def _may_read(reader: Reader | None, key: ArtifactKey) -> bool:
     return reader is None or reader.may_read(*key)
 
 
-async def _paced(files: list[_ServedFile]) -> AsyncGenerator[_ServedFile, None]:
+async def _paced(files: list[_ServedFile]) -> AsyncGenerator[_ServedFile]:
     for number, file in enumerate(files, 1):
         if number % _ROWS_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
@@ -253,7 +253,7 @@ def _listing(content_type: str, text: str) -> Download:
     """Return a listing as a download, which may take longer to send than a page."""
     body = memoryview(text.encode())
 
-    async def pieces() -> AsyncGenerator[memoryview, None]:
+    async def pieces() -> AsyncGenerator[memoryview]:
         yield body
 
     headers = (("content-type", content_type), ("cache-control", "no-store"), _POLICY, *_SAFE)

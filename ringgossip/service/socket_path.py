@@ -104,7 +104,7 @@ def _remove_leftovers(naming: Path) -> None:
     beside = naming.with_name(_SOCKET_NAME)
     try:
         path = beside.readlink() if beside.is_symlink() else Path(naming.read_text().strip())
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         path = beside
     beside.unlink(missing_ok=True)
     if path.name == _SOCKET_NAME and path.parent.name.startswith("ringgossip-") and path.is_socket():

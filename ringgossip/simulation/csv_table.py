@@ -81,7 +81,7 @@ def read_table(path: Path, is_head: Callable[[Row, Row], bool]) -> list[Row]:
 def _row(path: Path, number: int, line: str, separator: str) -> Row:
     try:
         [cells] = csv.reader([line], delimiter=separator, strict=True, skipinitialspace=True)
-    except (csv.Error, ValueError):
+    except csv.Error, ValueError:
         raise ConfigError(f"{path}:{number}:1: a quotation mark is opened and not closed") from None
     return Row(str(path), number, [cell.strip() for cell in cells], line, separator)
 

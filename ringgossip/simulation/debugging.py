@@ -10,7 +10,7 @@ from itertools import zip_longest
 from os.path import commonprefix
 from pathlib import Path
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from ringgossip.config.checks import did_you_mean
 from ringgossip.errors import UsageError
@@ -265,7 +265,7 @@ def load_trace(path: Path) -> list[TraceLine]:
                 if not 0 <= kind < len(KIND_NAMES):
                     raise ValueError(number)
                 lines.append((float(when), int(owner), int(kind), int(detail), str(said)))
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         lines = []
     if not lines:
         raise UsageError(f"{path}: {_NO_TRACE}")
@@ -278,7 +278,6 @@ def load_trace(path: Path) -> list[TraceLine]:
 # This works because each source of randomness has its own generator, so removing a fault does not change the
 # other random draws. Source: the ddmin algorithm of delta debugging (Zeller and Hildebrandt 2002).
 
-_T = TypeVar("_T")
 Fails = Callable[[Sequence[Fault]], bool]
 
 
@@ -327,7 +326,7 @@ def shrink(plan: Sequence[Fault], fails: Fails, budget: Budget | None = None) ->
     return fewer(least, tried)
 
 
-def fewer(plan: list[_T], fails: Callable[[Sequence[_T]], bool]) -> list[_T]:
+def fewer[T](plan: list[T], fails: Callable[[Sequence[T]], bool]) -> list[T]:
     """Return a part of a failing list that still fails, and from which no single entry can be removed."""
     parts = 2
     while len(plan) >= 2:

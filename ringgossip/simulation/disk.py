@@ -180,7 +180,7 @@ class Disk:
         self._journal.clear()
         self.store = b""
 
-    def copy_from(self, other: "Disk") -> None:
+    def copy_from(self, other: Disk) -> None:
         """Fill this empty store with the index and the complete copies of another."""
         self.store = other.store
         for table in ("records", "archived", "certificates", "flags", "manifests"):

@@ -55,7 +55,7 @@ class MembersCore:
         boot: int,
         nonce: bytes,
         rng: RandomSource,
-        certificates: "Callable[[PeerId], NodeCertificate | None]",
+        certificates: Callable[[PeerId], NodeCertificate | None],
     ) -> None:
         self.counters: dict[str, int] = {}
         self._hello = (boot, nonce)

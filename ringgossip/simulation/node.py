@@ -63,10 +63,10 @@ class BusyLoop(AssertionError):
 class Observer(Protocol):
     """Hooks through which the checks observe nodes."""
 
-    def after_step(self, node: "Node", effects: Sequence[Effect]) -> None:
+    def after_step(self, node: Node, effects: Sequence[Effect]) -> None:
         """Inspect the effects of one input."""
 
-    def before(self, node: "Node", effect: Change) -> None:
+    def before(self, node: Node, effect: Change) -> None:
         """Inspect an effect that is about to add a copy to a disk, remove one, or announce a record."""
 
 
@@ -81,8 +81,8 @@ class Shared:
     cluster: str
     checks: Observer | None = None
     lies: bool = False  # A Byzantine peer exists, so malformed messages are expected.
-    published: Callable[["Node", Published | PublishRefused], None] = lambda node, answer: None
-    check_copy: Callable[["Node", Record, str], str] = lambda node, record, location: "nothing is there"
+    published: Callable[[Node, Published | PublishRefused], None] = lambda node, answer: None
+    check_copy: Callable[[Node, Record, str], str] = lambda node, record, location: "nothing is there"
     bucket: SimulatedBucket = field(init=False)
 
     def __post_init__(self) -> None:

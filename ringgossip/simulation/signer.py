@@ -47,7 +47,7 @@ class Authority:
         may: Rights = None,
         joined: bool = False,
         reads: Rights = None,
-    ) -> "FakeSigner":
+    ) -> FakeSigner:
         """Issue a node's certificate and key. A later generation of a name replaces an earlier one.
 
         With `joined`, the certificate is that of a token node, created from the simulation's only token.

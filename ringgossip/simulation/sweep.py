@@ -181,7 +181,7 @@ def sweep_stories(
     # An inline `submit` blocks until the run ends, so a second job would delay the first one's result.
     inside, room = (progress, 1) if isinstance(executor, Here) else (None, 2 * jobs)
 
-    def take(future: "Future[Outcome]") -> None:
+    def take(future: Future[Outcome]) -> None:
         batch, seed, again = in_flight.pop(future)
         outcome = future.result()
         batch.twice += again
@@ -233,7 +233,7 @@ def sweep_stories(
 class Here(Executor):
     """An executor that runs each job synchronously in this process."""
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> "Future[Any]":
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
         try:
             future.set_result(fn(*args, **kwargs))

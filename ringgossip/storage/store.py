@@ -243,7 +243,7 @@ class Store:
         helper: Callable[[], SnapshotHelper] = SnapshotHelper,
         on_problem: Callable[[str], None] = _ignore,
         on_lost: Callable[[Record, str], None] = _ignore,
-    ) -> "Store":
+    ) -> Store:
         """Lock and open the store in the folder `data`, creating it if needed.
 
         `shared` means that other machines read our files directly. Snapshots of live databases of at least
@@ -260,7 +260,7 @@ class Store:
         lost = "" if exists(layout.index) or not layout.has_files() else f"{layout.index} was lost"
         try:
 
-            def opened() -> "Store":
+            def opened() -> Store:
                 index = Index.open(layout.index, os.urandom(8))
                 try:
                     return cls(
@@ -948,7 +948,7 @@ class Store:
         self._index.close()
         self._lock.close()
 
-    def __enter__(self) -> "Store":
+    def __enter__(self) -> Store:
         return self
 
     def __exit__(self, *_: object) -> None:

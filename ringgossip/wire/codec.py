@@ -79,7 +79,7 @@ class Shape:
 
     type: type
     limits: Bytes | Text | Whole | Items | None
-    parts: tuple["Shape", ...] = ()
+    parts: tuple[Shape, ...] = ()
     optional: bool = False
 
     @property

@@ -287,7 +287,7 @@ def test_released_client_gets_the_same_answers_from_our_peer(
 # --- type checkers --------------------------------------------------------------------------------
 
 SAMPLE = """
-from typing_extensions import assert_type
+from typing import assert_type
 
 import ringgossip
 from ringgossip.results import LocalArtifact, Receipt

@@ -125,7 +125,7 @@ def test_demo_files_are_valid_for_their_kinds(tmp_path: Path) -> None:
 # --- end to end -----------------------------------------------------------------------------------
 
 
-def demo(*options: str, folder: Path) -> "subprocess.Popen[str]":
+def demo(*options: str, folder: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-m", "ringgossip", "demo", "--keep", str(folder), *options],
         stdout=subprocess.PIPE,

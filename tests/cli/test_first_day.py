@@ -40,7 +40,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def running(*words: str) -> Iterator["subprocess.Popen[bytes]"]:
+def running(*words: str) -> Iterator[subprocess.Popen[bytes]]:
     said = Path(f"{words[0]}.out")
     with said.open("w") as out:
         process = subprocess.Popen([sys.executable, "-m", "ringgossip", *words], stdout=out, stderr=out)

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 import ringgossip
-from ringgossip._base.compat import BaseExceptionGroup, ExceptionGroup
 from ringgossip.cli import main
 from ringgossip.cli.app import COMMANDS, app
 from ringgossip.errors import CredentialsError
@@ -65,7 +64,7 @@ def test_help_loads_no_command_and_nothing_heavy() -> None:
     loaded = modules_after(["--help"])
     assert not loaded & {"rich", "trio", "cryptography", "pydantic", "yaml", "ssl", "sqlite3"}
     ours = {name for name in loaded if name.startswith("ringgossip.")}
-    light = ("_base", "_base.compat", "_base.inherited_signals", "cli", "cli.app", "errors")
+    light = ("_base", "_base.inherited_signals", "cli", "cli.app", "errors")
     assert ours == {f"ringgossip.{name}" for name in light}
 
 

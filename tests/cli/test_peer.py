@@ -7,13 +7,13 @@ import re
 import signal
 import socket
 from collections.abc import Callable, Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ringgossip import events
-from ringgossip._base.compat import parse_iso_time
 from ringgossip.cli import main
 from ringgossip.cli.event_text import level
 from tests.helpers.facts import says
@@ -221,7 +221,7 @@ def test_a_log_in_json_has_date_level_and_the_fields_of_events(
     notice, joined = lines[0], next(line for line in lines if line.get("event") == "PeerJoined")
     assert notice["level"] == "warning" and "RINGRIFT_SYNC_TIMEOT" in notice["message"]
     assert (joined["level"], joined["name"], joined["address"]) == ("info", "bob", bob.address)
-    assert parse_iso_time(joined["time"]).tzinfo is not None
+    assert datetime.fromisoformat(joined["time"]).tzinfo is not None
     last = json.loads(again.err.read_text().splitlines()[-1])
     assert last["level"] == "error" and str(tmp_path / "bob-data") in last["message"]
 

@@ -99,7 +99,7 @@ def latin1(tmp_path: Path) -> dict[str, str]:
     return {"LOCPATH": str(tmp_path), "LC_ALL": "latin1", "PYTHONUTF8": "0"}
 
 
-def run(variables: dict[str, str], *words: object) -> "subprocess.CompletedProcess[str]":
+def run(variables: dict[str, str], *words: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "ringgossip", *map(str, words)],
         env=os.environ | variables | {"PYTHONPATH": str(Path(ringgossip.__file__).parent.parent)},

@@ -99,7 +99,7 @@ class Server:
 
     def _request(self, method: str, path: str) -> int:
         """Send a request without a body, signed with AWS Signature Version 4; obstore cannot make buckets."""
-        stamp = datetime.datetime.now(datetime.timezone.utc).strftime("%Y%m%dT%H%M%SZ")
+        stamp = datetime.datetime.now(datetime.UTC).strftime("%Y%m%dT%H%M%SZ")
         empty, scope = hashlib.sha256().hexdigest(), f"{stamp[:8]}/us-east-1/s3/aws4_request"
         headers = {"host": f"127.0.0.1:{self.port}", "x-amz-content-sha256": empty, "x-amz-date": stamp}
         lines = [method, path, "", *(f"{name}:{value}" for name, value in headers.items()), ""]

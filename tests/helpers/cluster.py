@@ -28,16 +28,16 @@ Program = tuple[str, ...]  # the arguments of a new interpreter
 _PEER: Program = ("-m", "ringgossip")
 
 # The running clusters, whose logs are shown when a test fails.
-running: list["Cluster"] = []
+running: list[Cluster] = []
 
 
-def each(nodes: Iterable["Node"], true: Callable[["Node"], object], what: str) -> None:
+def each(nodes: Iterable[Node], true: Callable[[Node], object], what: str) -> None:
     """Wait until `true` holds for every node."""
     for node in nodes:
         until(partial(true, node), f"{node.name} {what}")
 
 
-def probe_rounds(nodes: Iterable["Node"], rounds: int) -> None:
+def probe_rounds(nodes: Iterable[Node], rounds: int) -> None:
     """Let each node run for about `rounds` probe intervals, counted by its pings and acks.
 
     For claims that something does *not* happen: a sleep would check less on a slower machine.
@@ -103,7 +103,7 @@ class Node:
         python: str | None = None,
         constants: Constants | None = None,
         **keys: Any,
-    ) -> "Node":
+    ) -> Node:
         """Start the process and wait until it is ready; `keys` override node.yaml from now on.
 
         `python` is an interpreter with another version of ringgossip installed. Without it and `program`,
@@ -134,7 +134,7 @@ class Node:
             )
         return self.ready() if wait else self
 
-    def ready(self) -> "Node":
+    def ready(self) -> Node:
         """Wait for the peer's first line of output."""
         until(lambda: b"\n" in self._log("out").read_bytes() or not self.alive, f"{self.name} to be ready")
         assert self.alive, f"{self.name} ended at its start: {self._log('err').read_text()}"
@@ -288,7 +288,7 @@ class Cluster:
         names = [node.name for node in nodes]
         each(nodes, lambda node: node.sees(names), f"to see {names}")
 
-    def publish(self, node: Node, kind: str, path: Path) -> "subprocess.Popen[bytes]":
+    def publish(self, node: Node, kind: str, path: Path) -> subprocess.Popen[bytes]:
         """Start `ringgossip publish` in a process that is killed when the cluster closes."""
         command = [sys.executable, "-m", "ringgossip", "publish", kind, str(path), "--data", str(node.data)]
         self.others.append(

@@ -94,7 +94,7 @@ class Forked:
             self._process.kill()
 
 
-def run_command(*words: object, given: str = "", check: bool = True) -> "subprocess.CompletedProcess[str]":
+def run_command(*words: object, given: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
     """Run `ringgossip WORDS` to its end, and capture its output. With `check`, it must succeed."""
     arguments = list(map(str, words))
     with tempfile.TemporaryDirectory() as folder:

@@ -8,7 +8,6 @@ from typing import Any
 
 from ringgossip.content.record import Record
 from ringgossip.storage.store import Store
-from tests.helpers.database_image import image_of
 from tests.helpers.stores import content, fill, manifest_of, record_of
 
 CHUNK = 64 * 1024
@@ -19,7 +18,7 @@ def versions() -> Iterator[bytes]:
         database.execute("CREATE TABLE games(moves)")
         database.executemany("INSERT INTO games VALUES(?)", ((content(3000, n),) for n in range(1100)))
         for n in range(1, 5):
-            yield image_of(database)
+            yield database.serialize()
             database.execute("UPDATE games SET moves = ? WHERE rowid = ?", (content(3000, 2000 + n), 200 * n))
             database.execute("INSERT INTO games VALUES(?)", (content(CHUNK, 3000 + n),))
 

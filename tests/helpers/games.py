@@ -30,7 +30,7 @@ __all__ = [
 
 def start_writer(
     path: Path, log: Path, journal_mode: str, *, seconds: float = 30.0, pause: float = 0.005, moves: int = 12
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     """Start the writer program on `path` and return when its first commit is in `log`."""
     writer = subprocess.Popen(
         [
@@ -63,7 +63,7 @@ def large_games(path: Path, count: int) -> Path:
     return path
 
 
-def stop(process: "subprocess.Popen[str]") -> None:
+def stop(process: subprocess.Popen[str]) -> None:
     """Send SIGKILL to `process` and reap it."""
     process.kill()
     process.wait()

@@ -80,7 +80,7 @@ class PeerProcess:
                 env=os.environ | {"PYTHONPATH": str(Path(ringgossip.__file__).parent.parent)},
             )
 
-    def ready(self) -> "PeerProcess":
+    def ready(self) -> PeerProcess:
         """Wait for the peer's first line of output."""
         until(lambda: "\n" in self.out.read_text() or self.process.poll() is not None)
         assert self.process.poll() is None, self.err.read_text()

@@ -8,7 +8,7 @@ def read_proc(pid: int, name: str) -> bytes:
     """Return a file of /proc/PID; empty if the process is gone."""
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return b""
 
 

@@ -277,13 +277,13 @@ class Node:
                 case _:
                     raise AssertionError(effect)
 
-    def give(self, to: "Node", request: int, index: int, data: bytes) -> SendChunk:
+    def give(self, to: Node, request: int, index: int, data: bytes) -> SendChunk:
         """Prepare both sides for one chunk; return the effect that sends it."""
         self.chunks.chunks[index] = data
         to.core.wanted[request, index] = hash_bytes(data)
         return SendChunk(to.peer_id, request, b"r" * 32, index, len(data))
 
-    async def link(self, to: "Node") -> None:
+    async def link(self, to: Node) -> None:
         """Dial and wait until the link is open on both sides."""
         self.perform([Dial(to.address, to.peer_id)])
         await self.core.until("link_opened")

@@ -33,7 +33,7 @@ class SocksProxy:
     def port(self) -> int:
         return int(self._sock.getsockname()[1])
 
-    def __enter__(self) -> "SocksProxy":
+    def __enter__(self) -> SocksProxy:
         return self
 
     def __exit__(self, *_: object) -> None:

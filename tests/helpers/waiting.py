@@ -7,13 +7,10 @@ time belong in virtual time: the sans-I/O core, the simulator, or trio's `MockCl
 import itertools
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import trio
 
 TIMEOUT = 120.0
-
-_T = TypeVar("_T")
 
 
 def _pauses(longest: float) -> Iterator[float]:
@@ -27,7 +24,7 @@ def _pauses(longest: float) -> Iterator[float]:
     yield from itertools.repeat(longest)
 
 
-def until(condition: Callable[[], _T], what: str = "the condition") -> _T:
+def until[T](condition: Callable[[], T], what: str = "the condition") -> T:
     """Poll `condition` and return its first true result. `what` names it in the failure."""
     deadline, pauses = time.monotonic() + TIMEOUT, _pauses(longest=0.25)
     while not (result := condition()):
@@ -36,7 +33,7 @@ def until(condition: Callable[[], _T], what: str = "the condition") -> _T:
     return result
 
 
-async def until_async(condition: Callable[[], _T], what: str = "the condition") -> _T:
+async def until_async[T](condition: Callable[[], T], what: str = "the condition") -> T:
     """Like `until`, for trio tests: other tasks run between the polls."""
     deadline, pauses = trio.current_time() + TIMEOUT, _pauses(longest=0.1)
     while not (result := condition()):

@@ -31,7 +31,7 @@ class Disk:
     def submit(self, *job: Any) -> None:
         self.jobs.append(job)
 
-    def bookkeeper(self, root: bytes) -> "Disk":
+    def bookkeeper(self, root: bytes) -> Disk:
         return self
 
     def may_adopt(self, record: Record) -> bool:

@@ -5,7 +5,6 @@ import os
 import pytest
 import trio
 
-from ringgossip._base.compat import ExceptionGroup
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.identity import Address

@@ -97,8 +97,7 @@ class Stored:
         self.sandbox, self.root, self.describe = sandbox, sandbox.root, describe
         self.expected = json.loads((HERE / version / "expected.json").read_text())
         with tarfile.open(next((HERE / version).glob("state.tar.*"))) as archive:
-            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-            archive.extractall(self.root)
+            archive.extractall(self.root, filter="tar")
             for entry in archive:
                 self._restore_extras(entry)
             self._entries = archive.getmembers()

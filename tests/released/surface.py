@@ -89,7 +89,7 @@ def _leads(value: Any, steps: list[str], kind: str) -> bool:
         return _type_of(value) == "list" and (not value or any(_leads(one, rest, kind) for one in value))
     try:
         return _leads(value[step[1:]] if step[0] == "/" else getattr(value, step[1:]), rest, kind)
-    except (LookupError, TypeError, AttributeError):
+    except LookupError, TypeError, AttributeError:
         return False
 
 

@@ -39,7 +39,7 @@ Step = Callable[["Steps", Machine, Data], Awaitable[None]]
 def _program(step: Step) -> Step:
     """Mark a step that changes a machine's own files, whether or not its peer runs."""
 
-    async def run(self: "Steps", machine: Machine, keys: Data) -> None:
+    async def run(self: Steps, machine: Machine, keys: Data) -> None:
         async with machine.writing:
             await next_tick()
             if machine.exists and not machine.is_leaving:
@@ -49,10 +49,10 @@ def _program(step: Step) -> Step:
     return run
 
 
-def _command(step: Callable[["Steps", Machine, Data, Peer], Awaitable[None]]) -> Step:
+def _command(step: Callable[[Steps, Machine, Data, Peer], Awaitable[None]]) -> Step:
     """Mark a step that needs a running peer, which may refuse it."""
 
-    async def call(self: "Steps", machine: Machine, keys: Data, peer: Peer) -> None:
+    async def call(self: Steps, machine: Machine, keys: Data, peer: Peer) -> None:
         if step.__name__ in ("withdraw", "pin", "offload"):
             self._history.handled.add(keys["name"])
         try:
@@ -60,7 +60,7 @@ def _command(step: Callable[["Steps", Machine, Data, Peer], Awaitable[None]]) ->
         except RinggossipError as error:
             log.info("%s refused %s: %s", machine.name, step.__name__, error)
 
-    async def run(self: "Steps", machine: Machine, keys: Data) -> None:
+    async def run(self: Steps, machine: Machine, keys: Data) -> None:
         if not machine.is_leaving:
             machine.command(partial(call, self, machine, keys))
 
@@ -70,7 +70,7 @@ def _command(step: Callable[["Steps", Machine, Data, Peer], Awaitable[None]]) ->
 def _operation(step: Step) -> Step:
     """Mark a step that stops a peer."""
 
-    async def run(self: "Steps", machine: Machine, keys: Data) -> None:
+    async def run(self: Steps, machine: Machine, keys: Data) -> None:
         async with machine.operating:
             if machine.peer is not None:
                 await step(self, machine, keys)

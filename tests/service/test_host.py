@@ -14,7 +14,6 @@ import pytest
 import trio
 
 import ringgossip
-from ringgossip._base.compat import ExceptionGroup
 from ringgossip.cli.demo.data import write_npz
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import Bandwidth

@@ -79,7 +79,7 @@ class Interrupted(Here):
     def __init__(self) -> None:
         self.jobs = 0
 
-    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> "Future[Any]":
+    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         self.jobs += 1
         if self.jobs == 5:
             raise KeyboardInterrupt
@@ -98,7 +98,7 @@ class Slow(Executor):
     def __init__(self) -> None:
         self.jobs: list[tuple[Future[Any], Any]] = []
 
-    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> "Future[Any]":
+    def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
         self.jobs.append((future, lambda: fn(*args, **kwargs)))
         return future
@@ -141,7 +141,7 @@ def test_killed_dask_worker_keeps_results_and_other_errors_propagate(
     tmp_path: Path, error: Exception
 ) -> None:
     class Killing(Here):
-        def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> "Future[Any]":
+        def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
             if args[1] < 2:
                 return super().submit(fn, *args, **kwargs)
             future: Future[Any] = Future()

@@ -150,6 +150,7 @@ def test_snapshot_is_deleted_if_the_index_write_fails(
 ) -> None:
     create_games_db(tmp_path / "games.db")
     full = sqlite3.OperationalError("database or disk is full")
+    full.sqlite_errorname = "SQLITE_FULL"
     with Store.open(tmp_path / "data") as store:
         monkeypatch.setattr(
             "ringgossip.storage.index.manifest_cache.ManifestCache.store", lambda *_: _raise(explain(full))

@@ -45,7 +45,7 @@ def test_any_name_is_refused_or_stays_below_its_origin(tmp_path: Path, name: str
     layout = Layout(tmp_path / "data")
     try:
         path = layout.replica_path("models", "alice", name)
-    except (StoreError, UnicodeEncodeError):
+    except StoreError, UnicodeEncodeError:
         return
     origin = layout.data / "replicas/models/alice"
     assert path.parent.resolve().is_relative_to(origin) and ".." not in path.parts

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import ringgossip
-from ringgossip._base.compat import in_process_group
 from ringgossip.cli.demo import reaper
 from ringgossip.client import Client
 from ringgossip.errors import OperationFailed, PeerGone, RinggossipError
@@ -44,9 +43,7 @@ def _free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def _run(
-    module: str, *arguments: object, out: Path, log: Path, group: int | None
-) -> "subprocess.Popen[bytes]":
+def _run(module: str, *arguments: object, out: Path, log: Path, group: int | None) -> subprocess.Popen[bytes]:
     """Start `python -m module` of this copy of the package in a process group, with its output in files."""
     here = str(Path(ringgossip.__file__).parent.parent)
     path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
@@ -59,7 +56,7 @@ def _run(
             stderr=stderr,
             env=os.environ | {"PYTHONPATH": path},
             text=False,
-            **in_process_group(group),
+            process_group=group,
         )
 
 
@@ -70,7 +67,7 @@ class Node:
     name: str
     folder: Path
     group: int | None = None  # the process group to start it in
-    process: "subprocess.Popen[bytes] | None" = None
+    process: subprocess.Popen[bytes] | None = None
     address: str = ""
     starts: int = 0
     client: Client = field(init=False)
@@ -163,7 +160,7 @@ class Cluster:
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            **in_process_group(0),
+            process_group=0,
         )
         names = [f"node-{number}" for number in range(1, peers + 1)]
         self.nodes = [Node(name, folder / name, self._reaper.pid) for name in names]
@@ -224,14 +221,14 @@ class Cluster:
             return False
         return all({entry["name"] for entry in view if entry["state"] == "alive"} == names for view in views)
 
-    def run(self, module: str, *arguments: object) -> "subprocess.Popen[bytes]":
+    def run(self, module: str, *arguments: object) -> subprocess.Popen[bytes]:
         """Start another process that must not outlive the demo."""
         log = self.folder / f"{module.rpartition('.')[2]}.log"
         process = _run(module, *arguments, out=log, log=log, group=self._reaper.pid)
         self.others.append(process)
         return process
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:

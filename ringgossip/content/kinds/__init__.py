@@ -44,7 +44,7 @@ class Verdict(Enum):
     UNKNOWN = auto()  # Its format is not known, or leaves a doubt. Such a file is sent.
 
     @staticmethod
-    def whole_if(has_end: bool) -> "Verdict":
+    def whole_if(has_end: bool) -> Verdict:
         return Verdict.WHOLE if has_end else Verdict.TRUNCATED
 
 
@@ -116,7 +116,7 @@ def _run(kind: str, check: str, path: Path) -> Any:
         return None
     try:
         return getattr(_checks(module), check)(path)
-    except (ArtifactRefused, OSError):
+    except ArtifactRefused, OSError:
         raise
     except Exception as problem:
         if module.startswith(f"{__name__}."):

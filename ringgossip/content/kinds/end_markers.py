@@ -139,6 +139,6 @@ def check_msgpack(file: BinaryIO, size: int) -> Verdict:
         msgpack.Unpacker(file, read_size=_STEP_BYTES, max_buffer_size=_MAX_VALUE_BYTES).skip()
     except msgpack.OutOfData:
         return Verdict.TRUNCATED
-    except (msgpack.UnpackException, ValueError):
+    except msgpack.UnpackException, ValueError:
         return Verdict.UNKNOWN
     return Verdict.WHOLE

@@ -93,7 +93,7 @@ def _shards(index: Path) -> list[str]:
             found = json.loads(file.read(_MAX_INDEX_BYTES))
     except OSError as problem:
         raise ArtifactRefused(f"{index} cannot be read: {problem.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ArtifactRefused(f"{index} is not complete JSON: publish it when it is written") from None
     shards = found.get("weight_map") if isinstance(found, dict) else None
     return sorted(set(map(str, shards.values()))) if isinstance(shards, dict) else []

@@ -17,12 +17,12 @@ import urllib.parse
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Protocol
 
-from ringgossip._base.compat import sqlite_code
 from ringgossip._base.paths import exists, is_file
+from ringgossip._base.sqlite_errors import sqlite_code
 from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.user_metadata import Value
 from ringgossip.errors import ArtifactRefused
@@ -109,10 +109,8 @@ def check_sqlite_integrity(
     try:
         with closing(open_reading(Path(path))) as database:
             if timeout_seconds is not None:
-                deadline = datetime.now(timezone.utc).timestamp() + timeout_seconds
-                database.set_progress_handler(
-                    lambda: datetime.now(timezone.utc).timestamp() >= deadline, 1000
-                )
+                deadline = datetime.now(UTC).timestamp() + timeout_seconds
+                database.set_progress_handler(lambda: datetime.now(UTC).timestamp() >= deadline, 1000)
             found = [str(row[0]) for row in database.execute(query)]
     except (sqlite3.Error, ArtifactRefused) as problem:
         if sqlite_code(problem) == "SQLITE_INTERRUPT":
@@ -314,7 +312,7 @@ def _open_in_this_process(path: Path) -> bool:
     for descriptor in Path("/dev/fd").iterdir():
         try:
             found = os.fstat(int(descriptor.name))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if (found.st_dev, found.st_ino) == (wanted.st_dev, wanted.st_ino):
             return True
@@ -341,4 +339,4 @@ def _marked_as_written(path: Path) -> bool:
     except OSError:
         return False
     # An mtime is wall-clock time, so the monotonic clock cannot be used here.
-    return datetime.now(timezone.utc).timestamp() - marked < WRITING_MARK_SECONDS
+    return datetime.now(UTC).timestamp() - marked < WRITING_MARK_SECONDS

@@ -38,7 +38,7 @@ def check(file: BinaryIO, size: int) -> Verdict:
         return _Header(file, size, "little" if start[4] else "big").check()
     except EOFError:
         return Verdict.TRUNCATED
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Verdict.UNKNOWN
 
 

@@ -144,7 +144,7 @@ def is_whole_value(line: bytes) -> bool:
     try:
         # `Raw` only checks the syntax. As objects, a list of moves takes twenty times the size of its text.
         msgspec.json.decode(line.removeprefix(codecs.BOM_UTF8), type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return True
 

@@ -164,7 +164,7 @@ def _data_bytes(header: str) -> int | None:
     """Return how many bytes follow `header`, None if they are pickled objects."""
     try:
         fields = _literal(header)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
         raise ArtifactRefused("its header cannot be read") from None
     if not isinstance(fields, dict) or set(fields) != {"descr", "fortran_order", "shape"}:
         raise ArtifactRefused("its header must have descr, fortran_order and shape")

@@ -57,7 +57,7 @@ def check_legacy(file: BinaryIO, size: int) -> Verdict:
     try:
         for _ in range(_LEGACY_PICKLES):
             storages.update(_storages(head))
-    except (ValueError, DeprecationWarning):
+    except ValueError, DeprecationWarning:
         return Verdict.TRUNCATED if head.tell() == size else Verdict.UNKNOWN
     return Verdict.whole_if(size >= head.tell() + sum(8 + length for length in storages.values()))
 

@@ -85,7 +85,7 @@ class Planner:
     def __init__(
         self,
         query: Queries,
-        all_: Callable[[], Iterable["Planner"]],
+        all_: Callable[[], Iterable[Planner]],
         wake: Callable[[], None] = lambda: None,
         listing_of: ListingOf = lambda _: None,
     ) -> None:

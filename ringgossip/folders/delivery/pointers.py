@@ -19,7 +19,7 @@ from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 class PointerDeliveries:
     """Tracks which slots of one delivery folder wait for a target, or stay for a pointer."""
 
-    def __init__(self, folder: FolderInterface, all_: Callable[[], Iterable["PointerDeliveries"]]) -> None:
+    def __init__(self, folder: FolderInterface, all_: Callable[[], Iterable[PointerDeliveries]]) -> None:
         """`all_` returns this object and its counterparts for the peer's other folders."""
         self._folder = folder
         self._query = folder.query

@@ -17,7 +17,7 @@ from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 class Renames:
     """The old paths of renamed files in one delivery folder."""
 
-    def __init__(self, folder: FolderInterface, all_: Callable[[], Iterable["Renames"]]) -> None:
+    def __init__(self, folder: FolderInterface, all_: Callable[[], Iterable[Renames]]) -> None:
         """`all_` returns those of all folders of this peer: another rule may deliver the new name."""
         self._all = all_
         self._folder = folder

@@ -50,7 +50,7 @@ class DetectedCopy(NamedTuple):
     sequence: int
 
     @classmethod
-    def of(cls, state: bytes, original: Record) -> "DetectedCopy":
+    def of(cls, state: bytes, original: Record) -> DetectedCopy:
         return cls(state, original.root, original.key, original.sequence)
 
 

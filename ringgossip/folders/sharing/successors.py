@@ -101,10 +101,10 @@ class Period(NamedTuple):
     start: float
     end: float
 
-    def is_near(self, other: "Period") -> bool:
+    def is_near(self, other: Period) -> bool:
         return self.start <= other.end + NEW_SECONDS and other.start <= self.end + NEW_SECONDS
 
-    def precedes(self, other: "Period") -> bool:
+    def precedes(self, other: Period) -> bool:
         """Return whether this period both begins and ends earlier.
 
         If quick rotations pass several files through one name, the period of the last begins with the first.

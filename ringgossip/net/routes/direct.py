@@ -117,6 +117,6 @@ async def _dial_back_by(route: Route, address: Address, token: bytes) -> str:
             with trio.fail_after(CONNECT_TIMEOUT):
                 sock.send(GREETING + token)
                 answer = await receive_exactly(sock, TOKEN_BYTES)
-        except (OSError, trio.TooSlowError):
+        except OSError, trio.TooSlowError:
             return "another program answers there"
     return "" if answer == answer_to(token) else "another program answers there"

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -67,19 +67,17 @@ _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried l
 _PER_TURN: Final = 250  # paths that are handled before other tasks run
 MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
 
-_T = TypeVar("_T")
 
-
-class _InTurns(Generic[_T]):
+class _InTurns[T]:
     """Iterates, and lets other tasks run in between. Without that, the members would take us for lost."""
 
-    def __init__(self, items: Iterable[_T]) -> None:
+    def __init__(self, items: Iterable[T]) -> None:
         self._items = enumerate(items, 1)
 
-    def __aiter__(self) -> "_InTurns[_T]":
+    def __aiter__(self) -> _InTurns[T]:
         return self
 
-    async def __anext__(self) -> _T:
+    async def __anext__(self) -> T:
         for number, item in self._items:
             if number % _PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
@@ -130,7 +128,7 @@ class Destination:
         folder: Path,
         engine: Engine,
         commands: Commands,
-        all_: Callable[[], Iterable["Destination"]],
+        all_: Callable[[], Iterable[Destination]],
         local_games: LocalGames,
         succession: Succession,
     ) -> None:

@@ -197,7 +197,7 @@ class Outbox:
             file = self.share.folder / path
             try:
                 status = file.lstat()
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 status = None
             if status is None or stat.S_ISDIR(status.st_mode) or not self._is_selected(path):
                 self._files.gone(path)

@@ -144,7 +144,7 @@ class PublishBacklog:
         share = self._settling.share
         return not (share.as_ or share.has_folders) and self._settling.seen[name].signature.size <= TINY_BYTES
 
-    def _queue_for(self, name: str, *, is_save: bool) -> "_Queue":
+    def _queue_for(self, name: str, *, is_save: bool) -> _Queue:
         share = self._settling.share
         if share.keeps_order and takes_a_turn(self._settling.seen[name]):
             return self._ordered

@@ -20,7 +20,7 @@ from enum import Enum, auto
 from functools import partial
 from heapq import nlargest
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -41,7 +41,6 @@ from ringgossip.storage.published.originals import can_find_writers
 _MAX_FILES: Final = 64  # Each takes up to two descriptors.
 _MAX_WARNINGS: Final = 20
 _WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
-_H = TypeVar("_H", bound=Held)
 
 
 @dataclass(slots=True)
@@ -172,7 +171,7 @@ class Departures:
         wal = self._hold(self._folder / f"{name}-wal", HeldWal)
         return wal if inode_at(self._folder / name) in (inode, None) else None
 
-    def _hold(self, path: Path, kind: type[_H]) -> _H | None:
+    def _hold[H: Held](self, path: Path, kind: type[H]) -> H | None:
         with suppress(OSError, ArtifactRefused, AttributeError):  # Only Linux has `O_PATH`.
             held = kind(self._folder, path)
             return held if held.is_usable else None

@@ -83,7 +83,7 @@ class DroppedFolders:
                 files = await self._engine.pools.folders.call(partial(_write_times, share))
             except FileNotFoundError:
                 self._unsent[share] = []
-            except (OSError, RuntimeError):  # An unreadable folder may hold anything.
+            except OSError, RuntimeError:  # An unreadable folder may hold anything.
                 self._unsent[share] = [] if self._may_be_finished(share) else ["."]
             else:
                 if self._may_be_finished(share):
@@ -202,7 +202,7 @@ def _stored(data: Path) -> dict[ShareFolder, int]:
     """Return the folders of earlier runs, and when each was dropped; 0 if the last run had it."""
     try:
         rows = json.loads((data / SHARED_FOLDERS).read_bytes())
-    except (OSError, ValueError):  # Without that list, the flags of the last run still show the folders.
+    except OSError, ValueError:  # Without that list, the flags of the last run still show the folders.
         flags = last_folder_flags(data)
         rows = [{"kind": flag.kind, "folder": flag.folder} for flag in flags if flag.key == "share"]
     shares = {}

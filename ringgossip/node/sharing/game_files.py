@@ -71,7 +71,7 @@ def loss_of(record: Record, *, shares: Sequence[ShareFolder], store: Store) -> L
         return None  # The user has chosen this name, with `publish --name` or `as:`.
     try:
         state = Path(source).stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return Loss(record, store.source_inode(record))
     except OSError:
         return None

@@ -169,7 +169,7 @@ class FolderTree:
             return  # A late event, from a folder that is no longer listed.
         try:
             found = os.lstat(f"{self.top}/{path}")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             self._remove(path)
         except OSError as error:
             if path in self._folders:
@@ -282,7 +282,7 @@ class FolderTree:
         was_unwatched = self._events.watch(self.top, path)
         try:
             entries = {entry.name: entry for entry in advancing(os.scandir(f"{self.top}/{path}"))}
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             self._remove(path)
             return
         except OSError as error:
@@ -342,7 +342,7 @@ class FolderTree:
             del self._by_inode[file.inode]
 
 
-def _is_plain_file(entry: "os.DirEntry[str]") -> bool:
+def _is_plain_file(entry: os.DirEntry[str]) -> bool:
     with suppress(OSError):
         return entry.is_file(follow_symlinks=False)
     return False

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -53,8 +53,6 @@ _MAX_SEARCH_SECONDS: Final = 3600.0  # A file that might be a successor may neve
 _MAX_CANDIDATES: Final = 8  # for one name; thousands of results may begin with the same line
 _MAX_WARNINGS: Final = 5
 _BATCH: Final = 256
-
-_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -365,9 +363,9 @@ class RenamedGames:
     def _names_of(self, inode: int | None) -> list[str]:
         return [name for inodes in self._inodes.values() for name in inodes.names_of(inode)]
 
-    async def _for_each(self, read: Callable[[Record], _T], records: list[Record]) -> dict[Record, _T]:
+    async def _for_each[T](self, read: Callable[[Record], T], records: list[Record]) -> dict[Record, T]:
         """Call a blocking function for each version, in jobs that are short enough for a stop."""
-        results: list[_T] = []
+        results: list[T] = []
         for start in range(0, len(records), _BATCH):
             results += await self._thread.call(partial(list, map(read, records[start : start + _BATCH])))
         return dict(zip(records, results, strict=True))

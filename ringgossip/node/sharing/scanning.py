@@ -281,7 +281,7 @@ def leads_out(link: str, top: Path) -> bool:
     try:  # A trainer's folder has a link for each delivery, and `realpath` takes a call for each component.
         with open_fd(link, os.O_PATH | os.O_CLOEXEC) as fd:
             target = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
-    except (OSError, AttributeError):  # The link is broken, or this is not Linux.
+    except OSError, AttributeError:  # The link is broken, or this is not Linux.
         target = os.path.realpath(link)
     return not f"{target}/".startswith(f"{top}/".replace("//", "/"))
 

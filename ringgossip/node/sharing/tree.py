@@ -101,7 +101,7 @@ class Tree:
         """
         try:
             self._check_top()
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             self.listing.clear()
             self._begin_sweep()
             self._end_sweep()

@@ -121,7 +121,7 @@ async def warn_of_unshared(
         for folder in folders:
             try:
                 warning = await workers.call(folder.scan)
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 continue  # `SharedFolder` reports errors of the folder itself
             if warning is not None:
                 log.warning("%s", warning)

@@ -49,7 +49,7 @@ class _Access(NamedTuple):
     joined: bool
     marker: str
 
-    def is_same_bucket(self, other: "_Access") -> bool:
+    def is_same_bucket(self, other: _Access) -> bool:
         return self.marker == other.marker if self.marker and other.marker else self.bucket == other.bucket
 
 

@@ -30,7 +30,7 @@ class Chain(NamedTuple):
         """Return whether one of these versions is in the chain."""
         return any(self.first <= sequence <= self.last for sequence in sequences)
 
-    def vouches_for(self, other: "Chain") -> bool:
+    def vouches_for(self, other: Chain) -> bool:
         """Return whether the note in this chain's base covers all versions of another chain."""
         if len(self.covers) != 2 or not other.is_linear or other.first >= self.first:
             return False

@@ -36,13 +36,13 @@ class Content(NamedTuple):
     part: str = ""
 
     @classmethod
-    def of(cls, record: Record, header: bytes = b"") -> "Content":
+    def of(cls, record: Record, header: bytes = b"") -> Content:
         """Return the content of a version."""
         link = link_text(record)
         return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, link, header.hex())
 
     @classmethod
-    def of_bytes(cls, data: bytes, chunk_size: int = _CHUNK_BYTES) -> "Content":
+    def of_bytes(cls, data: bytes, chunk_size: int = _CHUNK_BYTES) -> Content:
         """Return the content of a file that holds `data`."""
         hashes = hash_stream(BytesIO(data), len(data), chunk_size)
         return cls(Manifest(len(data), chunk_size, hashes).root.hex(), len(data), chunk_size)
@@ -77,23 +77,21 @@ class DeliveredPath(NamedTuple):
     began_at: int = 0  # tells the files of games under one name apart: see `VersionAttributes`
 
     @classmethod
-    def of(cls, record: Record) -> "DeliveredPath":
+    def of(cls, record: Record) -> DeliveredPath:
         """Return the entry of a version, without any content."""
         target = "" if (named := target_of(record)) is None else named.text
         entry = cls(record.key, record.sequence, record.stamp, target=target, root=record.root.hex())
         entry = entry._replace(began_at=record.attrs.began_at)
         return entry._replace(saved_ns=position(record)[0] * 10**6, epoch=epoch_of(record))
 
-    def after_delivery(
-        self, record: Record, content: Content, signature: Signature | None
-    ) -> "DeliveredPath":
+    def after_delivery(self, record: Record, content: Content, signature: Signature | None) -> DeliveredPath:
         """Return the path's entry once `record` is there."""
         after = DeliveredPath.of(record)
         after = after._replace(contents=(content,), signature=signature, run_due=self.run_due)
         taken = tuple(mark for mark in self.taken if mark != taken_mark(record))
         return after._replace(taken=taken, prefixes=self.prefixes if after.root == self.root else ())
 
-    def after_taking(self, root: str) -> "DeliveredPath":
+    def after_taking(self, root: str) -> DeliveredPath:
         """Return the entry of an inbox's path once a program has taken this content."""
         mark = root + self.target  # A marker has one content for all targets.
         taken = (*(earlier for earlier in self.taken if earlier != mark), mark)[-_MAX_TAKEN:]

@@ -59,7 +59,7 @@ class Slot(NamedTuple):
     at: str = ""  # its path, if that is not the usual one: see `folders/delivery/replaced.py`
 
     @classmethod
-    def of(cls, key: ArtifactKey, by_node: bool | None = None) -> "Slot":
+    def of(cls, key: ArtifactKey, by_node: bool | None = None) -> Slot:
         """Return the slot in which an artifact is delivered. By default only games have one per author."""
         by_node = KINDS[key.kind].has_games if by_node is None else by_node
         return cls(key.kind, key.origin if by_node else "", key.name.removesuffix("/"))

@@ -11,7 +11,6 @@ Source: SWIM (Das et al. 2002), section 4.1.
 from collections.abc import Callable
 from math import ceil, log10
 from struct import Struct
-from typing import Generic, TypeVar
 
 from ringgossip.protocol.core import NEVER, Choose, Out, RandomSource
 from ringgossip.protocol.membership.member_table import (
@@ -27,8 +26,6 @@ from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Ack, Gossip, Ping
 
-Item = TypeVar("Item")
-
 PULSE = Struct(">QIIQ8s")  # heartbeat: boot, incarnation, metadata version, member-list digest, catalog root
 NO_ROOT = bytes(8)
 
@@ -42,7 +39,7 @@ _MASS_JOIN = 8
 _MASS_JOIN_PAUSE = 2.5  # gossip intervals between rounds during a mass join
 
 
-class BroadcastQueue(Generic[Item]):
+class BroadcastQueue[Item]:
     """A broadcast queue with at most one entry per member. O(1) per entry put or taken."""
 
     __slots__ = ("_by_send_count", "waiting")

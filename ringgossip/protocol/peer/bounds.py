@@ -143,7 +143,7 @@ class Bounds:
             try:
                 tables = self._get_tables(self._m)
                 return dict(zip(self._paths, map(len, tables), strict=True))
-            except (AttributeError, TypeError):
+            except AttributeError, TypeError:
                 pass  # A table's owner is gone (for example a finished digest walk), so search again.
         self._paths = find_tables(self._m)
         self._get_tables = attrgetter(*self._paths)

@@ -9,7 +9,7 @@ its handler: by default `ALL`; for frequent inputs only those of `TRANSFERS`, or
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import ArtifactRejected, Event
@@ -31,24 +31,22 @@ from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.wire import messages as wire
 from ringgossip.wire.messages import Message
 
-_T = TypeVar("_T")
-
 
 class _Row(NamedTuple):
     handler: Callable[..., core.Out]
     scope: Scope  # the deadlines that the handler may move
 
 
-def _message(
-    kinds: Iterable[type[_T]],
-    handler: Callable[[Machines, _T, PeerId, core.Source, float], core.Out],
+def _message[T](
+    kinds: Iterable[type[T]],
+    handler: Callable[[Machines, T, PeerId, core.Source, float], core.Out],
     scope: Scope = ALL,
 ) -> dict[type, _Row]:
     return dict.fromkeys(kinds, _Row(handler, scope))
 
 
-def _notice(
-    kind: type[_T], handler: Callable[[Machines, _T, float], core.Out], scope: Scope = ALL
+def _notice[T](
+    kind: type[T], handler: Callable[[Machines, T, float], core.Out], scope: Scope = ALL
 ) -> dict[type, _Row]:
     return {kind: _Row(handler, scope)}
 

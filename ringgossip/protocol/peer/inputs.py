@@ -284,7 +284,7 @@ class PeerCore:
         m.membership.catalog_changed()
         m.rules.on_members_changed(now)
 
-    def preload_certificates(self, source: "PeerCore | Iterable[NodeCertificate]") -> None:
+    def preload_certificates(self, source: PeerCore | Iterable[NodeCertificate]) -> None:
         """Before `acquaint`, load the members' certificates, or share another core's to save memory."""
         m = self.machines
         if isinstance(source, PeerCore):

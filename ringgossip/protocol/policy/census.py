@@ -283,7 +283,7 @@ class Census:
         is_selected = member.peer in self._matched_filters or self.kind in wanted_kinds(member)
         return is_selected and member.peer not in self.releasing
 
-    def for_version(self, record: Record) -> "Census":
+    def for_version(self, record: Record) -> Census:
         """Return the census for one version, given the members' filters and read rights."""
         if is_batch(record.name):
             return self._of_inboxes
@@ -304,7 +304,7 @@ class Census:
         return self._narrowed[cache_key]
 
     @cached_property
-    def _of_inboxes(self) -> "Census":
+    def _of_inboxes(self) -> Census:
         """The census for a queue's batches: each inbox downloads them, and no other node holds a copy."""
         matched, barred = [], []
         for member in self.members():
@@ -332,7 +332,7 @@ class Census:
                 matches += [(peer, matching_filter) for peer in whole]
         return tuple(matches)
 
-    def of_keepers(self, releasing: frozenset[PeerId]) -> "Census":
+    def of_keepers(self, releasing: frozenset[PeerId]) -> Census:
         """Return this census for a version that the members in `releasing` would rather not hold.
 
         Its `holders` keep the version, so that all others can remove theirs at once. Lasting members that

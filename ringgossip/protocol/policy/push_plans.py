@@ -74,7 +74,7 @@ def push_targets(
     plan: Plan,
     candidates: Iterable[Candidate],
     weight: Callable[[Candidate], float],
-    sampler: "FairSampler[PeerId]",
+    sampler: FairSampler[PeerId],
     rng: RandomSource,
 ) -> list[Candidate]:
     """Return the peers to push a new publication to, in order.

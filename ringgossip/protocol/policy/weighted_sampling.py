@@ -10,18 +10,15 @@ Spirakis 2006, "Weighted random sampling with a reservoir").
 from collections.abc import Hashable, Iterable, Mapping
 from heapq import nsmallest
 from math import ceil, fsum, log
-from typing import Generic, TypeVar
 
 from ringgossip.protocol.core import RandomSource
-
-Key = TypeVar("Key", bound=Hashable)
 
 # A peer is overdue after this many times its expected wait. That happens by chance in one turn of 150, so
 # moving it to the front skews the shares by less than 1 %.
 OVERDUE_FACTOR = 5
 
 
-def sample(weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[Key]:
+def sample[Key: Hashable](weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[Key]:
     """Return up to `count` distinct keys, sampled by weight without replacement.
 
     Weights must not be negative, and a key with weight 0 is never drawn. One random number is consumed per
@@ -36,7 +33,7 @@ def sample(weights: Mapping[Key, float], count: int, rng: RandomSource) -> list[
     return nsmallest(count, finish_times, key=lambda key: finish_times[key])
 
 
-class FairSampler(Generic[Key]):
+class FairSampler[Key: Hashable]:
     """Repeated weighted sampling that tracks how long each key has waited, to prevent starvation."""
 
     def __init__(self) -> None:

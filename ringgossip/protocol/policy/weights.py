@@ -39,7 +39,7 @@ class Weight:
     @property
     def value(self) -> float:
         """The sum of the components, at least `MIN_WEIGHT`."""
-        # `fsum` keeps replays deterministic: `sum` of floats rounds differently since Python 3.12.
+        # `fsum` keeps replays deterministic: `sum` of floats may round differently in each Python.
         return max(MIN_WEIGHT, fsum(points for _, points in self.parts))
 
     def __str__(self) -> str:

@@ -7,14 +7,12 @@ has changed, when its deadline is due, or with the result that it awaits. What i
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ringgossip.errors import RinggossipError
 from ringgossip.protocol.core import NEVER, Answered, Out
 
 _GATHER: Final = 0.005  # Changes within this many seconds resume a task once.
-
-_T = TypeVar("_T")
 
 
 class Pause(NamedTuple):
@@ -25,7 +23,7 @@ class Pause(NamedTuple):
     awaits_result: bool = False  # Resume with the result of `out`, and not after other changes.
 
 
-Task = Generator[Pause, Any, _T]
+type Task[T] = Generator[Pause, Any, T]
 
 
 @dataclass(slots=True)

@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
@@ -14,8 +13,6 @@ from ringgossip.protocol.core import NEVER
 _COUNTED_EACH_SECOND = 20_000
 
 Sums = tuple[tuple[str, int, int], ...]  # totals per kind, as (kind, artifact count, bytes)
-_R = TypeVar("_R")
-_T = TypeVar("_T")
 
 HOURS = 24
 _HOUR = 3600.0
@@ -43,16 +40,16 @@ class LastDay:
         return list(self._hours)
 
 
-class Total(Generic[_R, _T]):
+class Total[R, T]:
     """Cached totals of some records. The more there are, the less often the totals are recomputed."""
 
-    def __init__(self, records: Callable[[], Iterable[_R]], add: Callable[[Sequence[_R]], _T]) -> None:
+    def __init__(self, records: Callable[[], Iterable[R]], add: Callable[[Sequence[R]], T]) -> None:
         self._records = records
         self._add = add
         self._good_until = -NEVER
         self._totals = add(())
 
-    def at(self, now: float) -> _T:
+    def at(self, now: float) -> T:
         """Return the totals."""
         if now >= self._good_until:
             records = list(self._records())

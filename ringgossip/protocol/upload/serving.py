@@ -13,7 +13,6 @@ chunks (`content/chunk_spans.py`) holds at most 10 ms of throughput.
 
 from bisect import insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from ringgossip._base.bit_set import BitSet, set_of
 from ringgossip._base.bounded import put_newest
@@ -146,7 +145,6 @@ class ChunkAnnouncements:
 
 # --- serving ----------------------------------------------------------------------------------
 
-_Piece = TypeVar("_Piece")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
 _AHEAD_ON_TRIAL = 2 * 2**20  # bytes; what is granted stays raw, even if the link turns out to be slow
 _SPAN_SECONDS = 0.010
@@ -812,7 +810,7 @@ def _refer(requester: Requester, wanted: QueuedChunk, spent: list[int], others: 
     return [Send(requester.peer, NoChunks(request, *said), LINK) for request in requests]
 
 
-def _bases(pieces: Sequence[_Piece], joined: bytes) -> dict[_Piece, bytes]:
+def _bases[Piece](pieces: Sequence[Piece], joined: bytes) -> dict[Piece, bytes]:
     """Return the requester's delta base hashes by position, omitting zeros (no base)."""
     hashes = (joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES))
     return {piece: hash_ for piece, hash_ in zip(pieces, hashes, strict=False) if any(hash_)}

@@ -2,9 +2,8 @@
 
 from collections.abc import Sequence
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-_T = TypeVar("_T")
 Data = dict[str, Any]
 
 _SLOW_FROM: Final = 15  # By then every file has its first copy.
@@ -16,7 +15,7 @@ _DEADLINE: Final = 240
 def draw_busy_disk(random: Random, membership: Data) -> Data:
     """Return the data of a story, with these settings for failure detection."""
 
-    def choose(choices: Sequence[_T]) -> _T:
+    def choose[T](choices: Sequence[T]) -> T:
         return choices[int(random.random() * len(choices))]
 
     trainers, players = choose(("a", "a", "ab")), choose(("p", "p", "pq"))

@@ -6,9 +6,8 @@ none, so it can promise what a disturbance may cost.
 
 from collections.abc import Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
-_T = TypeVar("_T")
 Data = dict[str, Any]
 
 _FIRST_FAULT = 45.0  # By then every database has its copies.
@@ -19,7 +18,7 @@ _DEADLINE = 240
 def draw_disturbances(random: Random, membership: Data) -> Data:
     """Return the data of a story, with these settings for failure detection."""
 
-    def choose(choices: Sequence[_T]) -> _T:
+    def choose[T](choices: Sequence[T]) -> T:
         return choices[int(random.random() * len(choices))]
 
     players = list("bcdefg"[: choose((4, 5, 6))])

@@ -5,7 +5,7 @@ The story is plain data, as in a story file, so that it can be shrunk and printe
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from ringgossip.simulation.explore.busy_disks import draw_busy_disk
 from ringgossip.simulation.explore.disturbances import draw_disturbances
@@ -13,7 +13,6 @@ from ringgossip.simulation.explore.keepers import KeeperDrawing
 from ringgossip.simulation.explore.programs import ProgramDrawing
 from ringgossip.simulation.kernel import derive
 
-_T = TypeVar("_T")
 Data = dict[str, Any]
 
 # Rare probes make idle seconds cheap, and short periods let a rule act within a short story.
@@ -93,10 +92,10 @@ class _Drawing:
     def _chance(self, probability: float) -> bool:
         return self._random.random() < probability
 
-    def _one(self, choices: Sequence[_T]) -> _T:
+    def _one[T](self, choices: Sequence[T]) -> T:
         return choices[int(self._random.random() * len(choices))]
 
-    def _some(self, choices: Sequence[_T], probability: float) -> list[_T]:
+    def _some[T](self, choices: Sequence[T], probability: float) -> list[T]:
         return [choice for choice in choices if self._chance(probability)]
 
     def _maybe(self, probability: float, **keys: Any) -> Data:

@@ -6,9 +6,8 @@ cluster has time after each loss, so every loss that `copies` allows must leave 
 
 from collections.abc import Sequence
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-_T = TypeVar("_T")
 Data = dict[str, Any]
 
 _EVICTING: Final = 30.0  # seconds in which `keep:` evicts what it may
@@ -30,7 +29,7 @@ class KeeperDrawing:
         self._now = 4.0
         self._jobs = 0
 
-    def _one(self, choices: Sequence[_T]) -> _T:
+    def _one[T](self, choices: Sequence[T]) -> T:
         return choices[int(self._random.random() * len(choices))]
 
     def _chance(self, probability: float) -> bool:

@@ -2,9 +2,8 @@
 
 from collections.abc import Sequence
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-_T = TypeVar("_T")
 Data = dict[str, Any]
 
 _LETTERS: Final = "abcdefghijklmnopqrstuvwxyz"
@@ -18,7 +17,7 @@ class ProgramDrawing:
         self._random = random
         self._peers = peers
 
-    def _one(self, choices: Sequence[_T]) -> _T:
+    def _one[T](self, choices: Sequence[T]) -> T:
         return choices[int(self._random.random() * len(choices))]
 
     def _chance(self, probability: float) -> bool:

@@ -6,15 +6,14 @@ The faults themselves are in `builtin` and `byzantine`.
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import MISSING, dataclass, fields
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from ringgossip.simulation.kernel import FAULT, NOBODY, Kernel
 
 Undo = Callable[[], None] | None
-_T = TypeVar("_T")
 _LAG = 5.0  # seconds after its end during which a fault may still explain a failure
 
-FAULTS: dict[str, type["Fault"]] = {}
+FAULTS: dict[str, type[Fault]] = {}
 """All fault classes, by the name that stories use. Defining a subclass of `Fault` registers it."""
 
 
@@ -143,8 +142,8 @@ class FaultSchedule:
         for key in list(self._ending):
             self._end(key)
 
-    def overlap(
-        self, what: str, peer: int, value: _T, apply: Callable[[list[_T]], object]
+    def overlap[T](
+        self, what: str, peer: int, value: T, apply: Callable[[list[T]], object]
     ) -> Callable[[], None]:
         """Put `value` into effect until the returned function is called.
 

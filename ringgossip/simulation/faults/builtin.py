@@ -230,7 +230,7 @@ class DiskTrouble(Fault):
     def begin(self, world: World) -> Undo:
         disk = world.nodes[self.peer].disk
 
-        def put(active: "list[DiskTrouble]") -> None:
+        def put(active: list[DiskTrouble]) -> None:
             disk.write_error = active[-1].reason if active else None
             disk.unreadable = any(each.reads for each in active)
 
@@ -245,7 +245,7 @@ class BucketOutage(Fault):
     seconds: float | None = 60.0
 
     def begin(self, world: World) -> Undo:
-        def put(outages: "list[BucketOutage]") -> None:
+        def put(outages: list[BucketOutage]) -> None:
             world.nodes[0].shared.bucket.outage = outages[-1].reason if outages else ""
 
         return world.faults.overlap("bucket", 0, self, put)
@@ -258,7 +258,7 @@ class BucketUnmounted(Fault):
     seconds: float | None = 60.0
 
     def begin(self, world: World) -> Undo:
-        def put(active: "list[BucketUnmounted]") -> None:
+        def put(active: list[BucketUnmounted]) -> None:
             world.nodes[0].shared.bucket.is_unmounted = bool(active)
 
         return world.faults.overlap("mount", 0, self, put)
@@ -427,7 +427,7 @@ class BadWeather(Fault):
     def begin(self, world: World) -> Undo:
         fair = world.fair_weather
 
-        def put(bad: "list[BadWeather]") -> None:
+        def put(bad: list[BadWeather]) -> None:
             world.network.weather = replace(
                 fair,
                 loss=max([fair.loss, *(each.loss for each in bad)]),
@@ -587,7 +587,7 @@ class ThinLine(Fault):
     def begin(self, world: World) -> Undo:
         spec = world.specs[self.peer]
 
-        def put(thin: "list[ThinLine]") -> None:
+        def put(thin: list[ThinLine]) -> None:
             up, down = (thin[-1].up, thin[-1].down) if thin else (spec.up, spec.down)
             world.limit(self.peer, up, down)
 

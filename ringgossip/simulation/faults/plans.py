@@ -270,7 +270,7 @@ def fault_plans(
     times = st.integers(0, 1000).map(lambda part: round(start + (end - start) * part / 1000, 3))
     generators = st.randoms(use_true_random=False)
 
-    def make(kind: str, at: float, generator: "Random") -> Fault:
+    def make(kind: str, at: float, generator: Random) -> Fault:
         return _maker(kind)(generator, at, peers)
 
     one = st.builds(make, st.sampled_from(list(kinds)), times, generators)

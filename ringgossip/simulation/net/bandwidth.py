@@ -467,7 +467,7 @@ class Fluid(_FreeMessages):
         return min(float(flow.size), flow.size - flow.left + flow.rate * (self._kernel.now - flow.since))
 
     def sent(self, owner: int) -> float:
-        # `sum` of floats differs between Python 3.11 and 3.12; `fsum` does not.
+        # `sum` of floats may round differently in each Python; `fsum` does not.
         return fsum([self._sent[owner], *(self._through(flow) for flow in self._out[owner])])
 
     def close(self, stream: Stream) -> None:

@@ -152,7 +152,7 @@ class Side(Protocol):
     @property
     def ended_keys(self) -> list[str]: ...
 
-    def backlog(self, end: "LinkEnd") -> int:
+    def backlog(self, end: LinkEnd) -> int:
         """Return how many bytes the remote peer has requested that are not sent yet."""
 
     def link_refused(self, address: Address, reason: str) -> None: ...
@@ -161,17 +161,17 @@ class Side(Protocol):
 
     def on_dial_failed(self, address: Address, expected: Any, reason: str) -> None: ...
 
-    def on_link_opened(self, end: "LinkEnd", address: Address, dialled: bool) -> None: ...
+    def on_link_opened(self, end: LinkEnd, address: Address, dialled: bool) -> None: ...
 
-    def on_link_message(self, end: "LinkEnd", message: Any, size: int) -> None: ...
+    def on_link_message(self, end: LinkEnd, message: Any, size: int) -> None: ...
 
-    def on_body_first(self, end: "LinkEnd", body: Body) -> None: ...
+    def on_body_first(self, end: LinkEnd, body: Body) -> None: ...
 
-    def on_body_last(self, end: "LinkEnd", body: Body) -> None: ...
+    def on_body_last(self, end: LinkEnd, body: Body) -> None: ...
 
-    def on_body_sent(self, end: "LinkEnd", body: Body) -> None: ...
+    def on_body_sent(self, end: LinkEnd, body: Body) -> None: ...
 
-    def on_link_broken(self, end: "LinkEnd", reason: str) -> None: ...
+    def on_link_broken(self, end: LinkEnd, reason: str) -> None: ...
 
 
 class LinkEnd:
@@ -179,7 +179,7 @@ class LinkEnd:
 
     __slots__ = ("boot", "number", "open", "other", "out", "peer", "side")
 
-    def __init__(self, side: Side, boot: int, number: int, links: "Links", target: int) -> None:
+    def __init__(self, side: Side, boot: int, number: int, links: Links, target: int) -> None:
         self.side = side
         self.boot = boot
         self.number = number
@@ -203,7 +203,7 @@ class Direction:
 
     receiver: LinkEnd
 
-    def __init__(self, links: "Links", source: int, target: int) -> None:
+    def __init__(self, links: Links, source: int, target: int) -> None:
         self._links = links
         self._delay = links.network.stream_delay
         self._clear = self._body_clear = 0.0

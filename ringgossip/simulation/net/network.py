@@ -39,7 +39,7 @@ class Matrix:
 
     file: str
     places: Mapping[str, int]  # location name -> row
-    rows: Sequence["array[float]"] = field(repr=False)
+    rows: Sequence[array[float]] = field(repr=False)
     # Maps each (row, column) pair without a round-trip time to its position in the file.
     holes: Mapping[tuple[int, int], str] = field(repr=False)
     jitter: float = 0.0
@@ -54,7 +54,7 @@ class Matrix:
         """Return the mean delay."""
         return self.rows[self.peers[source]][self.peers[target]] * (1.0 + self.jitter / 2)
 
-    def among(self, specs: Sequence[PeerSpec]) -> "Matrix":
+    def among(self, specs: Sequence[PeerSpec]) -> Matrix:
         """Return this matrix with each peer mapped to a row: by its name, else region, else provider.
 
         Raises `ConfigError` if a peer has no row or a required time is missing.
@@ -124,7 +124,7 @@ def read_matrix(path: Path, jitter: float = 0.0) -> Matrix:
     return Matrix(str(path), places, delays, holes, jitter)
 
 
-def _trips(row: Row, count: int) -> "array[float]":
+def _trips(row: Row, count: int) -> array[float]:
     found = array("d")
     for column in range(1, count + 1):
         trip = number_of(row, column)

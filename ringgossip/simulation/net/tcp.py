@@ -66,7 +66,7 @@ class Sender:
         """How many links are sending."""
         return len(self._active)
 
-    def share(self, link: "Connections", now: float) -> int:
+    def share(self, link: Connections, now: float) -> int:
         """Count `link` as sending, and return its share of the node's connections."""
         active = self._active
         active.pop(link, None)

@@ -97,7 +97,7 @@ class Version:
     at: float  # when it was signed, in true Unix seconds
     versions: tuple[int, int | None]  # how many versions holders keep: at least, at most; None: not set yet
     series: RetentionRule | None  # the rule with `newest` under which it was published
-    beats: set["Version"] = field(default_factory=set)  # the versions that must not count while it stands
+    beats: set[Version] = field(default_factory=set)  # the versions that must not count while it stands
     receivers: dict[str, bool] = field(default_factory=dict)  # who has held it -> whether that one is lasting
 
     @property
@@ -123,7 +123,7 @@ class Version:
         attrs = self.records[0].attrs
         return min(attrs.modified_ns / 1e9, attrs.published_at / 1e3)
 
-    def is_found_after(self, other: "Version") -> bool:
+    def is_found_after(self, other: Version) -> bool:
         """Return whether a starting peer found both, and this has the higher step, whatever its time."""
         return self.cause is other.cause is Cause.FOUND and numbers(self.key.name) > numbers(other.key.name)
 

@@ -30,7 +30,7 @@ class Written:
     name: str
     root: bytes
     attempt: int  # counts the saves, killed ones included
-    save: list["Written"] | None = None  # None unless the program has finished that save
+    save: list[Written] | None = None  # None unless the program has finished that save
 
 
 @dataclass(slots=True)

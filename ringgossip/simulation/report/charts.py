@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import wraps
 from itertools import groupby
-from typing import Concatenate, ParamSpec
+from typing import Concatenate
 
 from ringgossip._base.text import printable_html as escape
 
@@ -17,7 +17,6 @@ TOP = 10
 AXIS = 26
 
 Point = tuple[float, float]
-Asked = ParamSpec("Asked")
 
 _LANE = 15  # The height in pixels of one row of fault bars in the timeline.
 _CHAR_WIDTH = 6.4  # approximate character width in pixels
@@ -38,7 +37,7 @@ WIDE = Sheet(720, 64, 94, 14, 8)
 NARROW = Sheet(320, 42, 76, 11, 5)
 
 
-def _both(draw: Callable[Concatenate[Sheet, Asked], str]) -> Callable[Asked, str]:
+def _both[**Asked](draw: Callable[Concatenate[Sheet, Asked], str]) -> Callable[Asked, str]:
     """Decorate a chart function so that it draws both the wide and the narrow layout."""
 
     @wraps(draw)

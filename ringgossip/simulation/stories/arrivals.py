@@ -2,11 +2,10 @@
 
 import re
 from collections.abc import Sequence
-from datetime import timezone
+from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
 
-from ringgossip._base.compat import parse_iso_time
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity import check_node_name
 from ringgossip.simulation.csv_table import Row, read_table
@@ -167,8 +166,8 @@ def _time(row: Row, column: int) -> tuple[float | None, bool]:
             return number, number >= _UNIX
     except ValueError:
         try:
-            date = parse_iso_time(said)
-            return (date if date.tzinfo else date.replace(tzinfo=timezone.utc)).timestamp(), True
+            date = datetime.fromisoformat(said)
+            return (date if date.tzinfo else date.replace(tzinfo=UTC)).timestamp(), True
         except ValueError:
             pass
     raise row.wrong(column, f"{said[:40]!r} is not a time: use seconds, or a date like 2026-03-01T14:05:00Z")

@@ -134,7 +134,7 @@ def run_story(
     *,
     plan: Sequence[Fault] | None = None,
     trace: list[TraceLine] | None = None,
-    progress: "Progress | None" = None,
+    progress: Progress | None = None,
     timeline: bool = False,
 ) -> Run:
     """Run a story once. `plan` replaces its faults (for shrinking); `timeline` collects report data."""

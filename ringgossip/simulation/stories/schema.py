@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, PlainValidator, ValidationError, model_validator
 
@@ -102,7 +102,7 @@ class ShareBlock(FolderBlock):
     commits: Switch = False
 
     @model_validator(mode="after")
-    def _suits_its_kind(self) -> "ShareBlock":
+    def _suits_its_kind(self) -> ShareBlock:
         if self.after and KINDS[self.kind].has_games:
             raise ValueError(f"{self.kind} cannot be pointers: leave out `after`, or write `kind: files`")
         if self.mirror and KINDS[self.kind].has_games:
@@ -303,9 +303,6 @@ def suppose(story: Story, text: str) -> Story:
     return replace(asked, about=f"{story.about} What if {text.strip()}?".strip())
 
 
-_B = TypeVar("_B", bound=Block)
-
-
 class _Reader:
     """Validates one document and collects its problems."""
 
@@ -378,7 +375,7 @@ class _Reader:
 
     # --- blocks -----------------------------------------------------------------------------
 
-    def _read(self, kind: type[_B], value: Any, path: KeyPath) -> _B | None:
+    def _read[B: Block](self, kind: type[B], value: Any, path: KeyPath) -> B | None:
         """Validate the block at `path`. If it is invalid, record its problems and return None."""
         try:
             return kind.model_validate(value, context={"folder": self._path.parent})

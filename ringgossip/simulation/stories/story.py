@@ -206,7 +206,7 @@ class Hooks:
     always: Mapping[str, Problems] = field(default_factory=dict)
     eventually: Mapping[str, tuple[Problems, float]] = field(default_factory=dict)
     measures: Mapping[str, Measure] = field(default_factory=dict)
-    draw: "Callable[[int], Story] | None" = None  # returns the story that a seed runs in place of this one
+    draw: Callable[[int], Story] | None = None  # returns the story that a seed runs in place of this one
 
     def __post_init__(self) -> None:
         for name in (*self.always, *self.eventually, *self.measures):
@@ -406,7 +406,7 @@ class Stay(Block):
     each: Pause | None = None
 
     @model_validator(mode="after")
-    def _fits_together(self) -> "Stay":
+    def _fits_together(self) -> Stay:
         if self.until is None and self.each is not None:
             raise ValueError("`each` needs `until`, the time by which all have come and gone")
         if self.until is not None and self.until <= self.at + (self.each or 0.0):
@@ -463,7 +463,7 @@ class Save(OnFile):
     append: Switch = False  # `size` bytes are added to the file's end.
 
     @model_validator(mode="after")
-    def _games_need_a_database(self) -> "Save":
+    def _games_need_a_database(self) -> Save:
         if (self.games or self.delete_games or self.begin_again) and not KINDS[self.kind].has_games:
             raise ValueError(f"{self.kind} have no games: write `kind: games`, or leave out those keys")
         return self
@@ -498,7 +498,7 @@ class Checkpoints(Block):
     diverges: Switch = False  # In the end, the user deletes the last save, if an earlier one is left.
 
     @model_validator(mode="after")
-    def _is_consistent(self) -> "Checkpoints":
+    def _is_consistent(self) -> Checkpoints:
         if len({*self.files, self.pointer}) <= len(self.files):
             raise ValueError("a name occurs twice: give each file of a save its own")
         if self.delete_first and self.keep is None:
@@ -708,7 +708,7 @@ class Planned:
     fault: type[Fault]
     place_of: Mapping[str, str] = field(default_factory=dict)
 
-    def build(self, story: "Story") -> list[Fault]:
+    def build(self, story: Story) -> list[Fault]:
         """Return the fault, or one per selected peer. Raises `ConfigError` if a selector matches no peer."""
         names = story.names
         try:
@@ -729,7 +729,7 @@ class Planned:
             key = f"{self.word}.{error.key}" if error.key else self.word
             raise ConfigError(f"{where}: {key}: {error}") from None
 
-    def _meant(self, story: "Story", key: str) -> list[int]:
+    def _meant(self, story: Story, key: str) -> list[int]:
         try:
             meant = story.peers_of(read_who(self.said[key]))
         except ValueError as error:
@@ -800,7 +800,7 @@ class Story:
 
     hooks: Hooks = field(default_factory=Hooks, compare=False)
 
-    def using(self, **hooks: Any) -> "Story":
+    def using(self, **hooks: Any) -> Story:
         """Return the story with these fields of `Hooks` set."""
         return replace(self, hooks=replace(self.hooks, **hooks))
 
@@ -885,7 +885,7 @@ class Story:
                 return f"matches no peer in this story: {why}"
         return "matches no peer in this story"
 
-    def scaled(self, peers: int) -> "Story":
+    def scaled(self, peers: int) -> Story:
         """Return the story scaled to `peers` peers. Groups keep their proportions and at least one peer."""
         if all(group.named for group in self.groups):
             # For a cluster file, keep the first hosts.

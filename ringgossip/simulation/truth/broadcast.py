@@ -76,7 +76,7 @@ def _record(manifest: Manifest) -> Record:
 class _Peer:
     """One peer's state machines, uplink and downlink."""
 
-    def __init__(self, number: int, up: float, down: float | None, swarm: "Swarm", seed: str) -> None:
+    def __init__(self, number: int, up: float, down: float | None, swarm: Swarm, seed: str) -> None:
         self.id = PeerId(hash_bytes(f"{seed}/{number}".encode())[:16])
         self.up, self.down = up, down
         self.inventory = Inventory()
@@ -165,7 +165,7 @@ class Swarm:
             action(*arguments)
         return max(until if peer.done_at is None else peer.done_at for peer in self.peers)
 
-    def _perform(self, peer: _Peer, effects: "Sequence[Effect | Notice]") -> None:
+    def _perform(self, peer: _Peer, effects: Sequence[Effect | Notice]) -> None:
         now = self.now
         work = deque(effects)
         while work:

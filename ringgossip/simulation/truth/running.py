@@ -269,7 +269,7 @@ def run_truth(
     waiting: dict[Future[list[Result]], int] = {}
     found: dict[tuple[int, int], dict[int, list[Result]]] = {}
 
-    def take(future: "Future[list[Result]]") -> None:
+    def take(future: Future[list[Result]]) -> None:
         batch = waiting.pop(future)
         at, number, seeds = batches[batch]
         found.setdefault((at, number), {})[batch] = future.result()

@@ -22,7 +22,7 @@ class Chunks:
     read: Callable[[int], memoryview]
 
     @classmethod
-    def of_file(cls, fd: AnyFile, record: Record) -> "Chunks | None":
+    def of_file(cls, fd: AnyFile, record: Record) -> Chunks | None:
         """Hash an open copy of a version; return None if it has other bytes."""
         step = record.chunk_size
         try:

@@ -72,7 +72,7 @@ class DeliveryBatch:
             try:
                 if order.path in self._taken:
                     self._recovery.recover([order.path], [self._taken[order.path]])
-            except (OSError, StoreError):
+            except OSError, StoreError:
                 self._recovery.is_clean = False
             raise
 

@@ -96,7 +96,7 @@ def is_partly_deleted(top: Path, files: Files, whole: Signature) -> bool:
         found = {
             entry: state for entry, state in folders.scan(top) if not (entry.is_folder or _is_bytecode(entry))
         }
-    except (NotADirectoryError, FileNotFoundError, ArtifactRefused):
+    except NotADirectoryError, FileNotFoundError, ArtifactRefused:
         return False
     # A delivery gives all its files one mtime, so each that is left can stand in for all.
     left = {state.st_mtime_ns: Signature.of(state) for entry, state in found.items() if entry.is_file}

@@ -91,7 +91,7 @@ class MissingLabels:
             return _entry_of_label(self._folder / path, path, [self._ledger_file]) is not None
         return False
 
-    def _label(self, path: str, entry: DeliveredPath) -> "_Outcome":
+    def _label(self, path: str, entry: DeliveredPath) -> _Outcome:
         file = self._folder / path
         files = entry.contents[0].files
         before = signature_at(file, files)

@@ -128,5 +128,5 @@ def read_entries(file: Path) -> dict[str, DeliveredPath]:
         with _READING, closing(sqlite3.connect(uri, timeout=0, uri=True)) as database:
             rows = database.execute(_EXCLUSIVE).execute(_ALL)
             return {path: entry_of_any_format(json.loads(text)) for path, text in rows}
-    except (sqlite3.Error, TypeError, ValueError):
+    except sqlite3.Error, TypeError, ValueError:
         return {}

@@ -47,7 +47,7 @@ class DenseFile:
         self._lock = Lock()
 
     @classmethod
-    def create(cls, fd: int, chunk_size: int, root: bytes = b"") -> "DenseFile":
+    def create(cls, fd: int, chunk_size: int, root: bytes = b"") -> DenseFile:
         """Make an open file an empty dense one. A redo file names the `root` of its version."""
         if os.fstat(fd).st_size:
             os.ftruncate(fd, 0)

@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from ringgossip._base import disks, macos
 from ringgossip._base.descriptors import open_fd
@@ -80,10 +80,9 @@ class ManyFiles(Protocol):
 
 
 AnyFile = int | ManyFiles  # a file descriptor, the files of a folder, or a dense file
-F = TypeVar("F", bound=AnyFile, covariant=True)
 
 
-class Handle(Generic[F]):
+class Handle[F: AnyFile]:
     """A file descriptor shared between threads; closing is deferred until the last user is done."""
 
     __slots__ = ("_closing", "_fd", "_lock", "_users")
@@ -565,11 +564,10 @@ def _walk(top: Path, folders: Iterable[str]) -> Iterator[int]:
 # The work for one file is a generator that yields just before it waits for the disk. All generators are
 # advanced to that point first, so the first one's sync or commit covers the others.
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 
-def in_step(works: Iterable[Steps[T]]) -> list[T | Exception]:
+def in_step[T](works: Iterable[Steps[T]]) -> list[T | Exception]:
     """Run the generators in lockstep; return each one's result or exception. Failures are isolated."""
     running = dict(enumerate(works))
     results: dict[int, T | Exception] = {}
@@ -584,7 +582,7 @@ def in_step(works: Iterable[Steps[T]]) -> list[T | Exception]:
     return [results[position] for position in range(len(results))]
 
 
-def only(results: list[T | Exception]) -> T:
+def only[T](results: list[T | Exception]) -> T:
     """Return the result of a batch of one, or raise its error."""
     [result] = results
     if isinstance(result, Exception):

@@ -95,7 +95,7 @@ class FolderFiles:
         # Numbers of the files that are hard links to an older version's files, and so must not be modified.
         self.linked: set[int] = set()
 
-    def hold_open(self, limit: int) -> "FolderFiles":
+    def hold_open(self, limit: int) -> FolderFiles:
         """Open all files, unless there are more than `limit`, so that they stay readable if deleted."""
         numbers = [number for number, entry in enumerate(self.listing.entries) if entry.size]
         if len(numbers) <= min(limit, MAX_HELD_OPEN):
@@ -778,7 +778,7 @@ def _target(top: Path, path: str) -> str:
     real = top.resolve(strict=True)
     try:
         inside = link.resolve(strict=True).is_relative_to(real)
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         raise ArtifactRefused(f"{link} is a broken symlink") from None
     if os.path.isabs(target) or not inside:  # noqa: PTH117
         raise ArtifactRefused(

@@ -6,9 +6,8 @@ GIL. The caller's thread takes part, and does all the work if the file is small 
 
 from collections.abc import Callable, Iterator
 from threading import Lock, Thread
-from typing import Final
+from typing import Final, Self
 
-from ringgossip._base.compat import Self
 from ringgossip._base.cores import usable_cores
 from ringgossip.content.chunks import HASH_BYTES, check_chunk_size, chunk_count, hash_chunks, truncated
 

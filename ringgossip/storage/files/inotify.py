@@ -39,7 +39,7 @@ def max_user_watches() -> int:
     """Return how many watches all programs of our user may have together."""
     try:
         return int(Path("/proc/sys/fs/inotify/max_user_watches").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 8192  # the kernel's lowest default
 
 

@@ -271,7 +271,7 @@ def _maps_of(process: Path) -> bytes:
         for thread in (process / "task").iterdir():
             if maps := _read_unless_gone(thread / "maps"):
                 return maps
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         pass
     return b""
 
@@ -279,5 +279,5 @@ def _maps_of(process: Path) -> bytes:
 def _read_unless_gone(path: Path) -> bytes:
     try:
         return path.read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return b""

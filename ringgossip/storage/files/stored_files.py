@@ -7,6 +7,7 @@ import stat
 from collections import OrderedDict
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from enum import StrEnum
 from itertools import takewhile
 from pathlib import Path
 from threading import Lock, RLock
@@ -14,7 +15,6 @@ from typing import Final
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.clock import monotonic
-from ringgossip._base.compat import StrEnum
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.folders import Gaps, Listing
 from ringgossip.content.record import Record
@@ -72,7 +72,7 @@ class StoredFile:
     verified: BitSet | None = None
     own: BitSet | None = None
     base: bytes | None = None
-    source: "StoredFile | None" = None
+    source: StoredFile | None = None
     entry: Entry | None = None  # of a `PACKED` file, which has no `own` chunks
     stays_whole: bool = False  # An entry would not be much smaller.
     overwritten_at: float = math.inf  # when `source` first lacked a chunk, on the monotonic clock
@@ -118,12 +118,12 @@ class StoredFile:
         """Return the open file as one that has each chunk at its offset."""
         return DenseFile(fd, self.chunk_size) if self.is_dense else fd
 
-    def unverified(self) -> "StoredFile":
+    def unverified(self) -> StoredFile:
         """Mark all chunks as unverified, as for files written by an earlier process."""
         self.verified = BitSet(chunk_count(self.size, self.chunk_size))
         return self
 
-    def with_changed_header(self) -> "StoredFile":
+    def with_changed_header(self) -> StoredFile:
         """Mark all chunks as verified but the first, so that reading it restores the published header."""
         count = chunk_count(self.size, self.chunk_size)
         self.verified = BitSet.of(count, (1 << count) - 2)

@@ -90,7 +90,7 @@ class WrittenReplicas:
         for link in sorted(self._top.glob("*.lines")):
             try:
                 watched = msgspec.json.decode(link.with_suffix(".json").read_bytes(), type=_Watched)
-            except (OSError, msgspec.DecodeError):
+            except OSError, msgspec.DecodeError:
                 self._rescued.append(link)  # A crash or a full disk has kept its state from being stored.
             else:
                 self._files.setdefault(watched.key, {})[link] = watched
@@ -123,7 +123,7 @@ class WrittenReplicas:
         is_open = has_writer(stored.path)  # before `lstat`, or a writer could finish between the two
         try:
             found = stored.path.lstat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         # A replica that was damaged in an earlier run has no signature.
         is_touched = stored.unsure or (stored.signature.inode and found.st_mtime_ns != stored.signature.mtime)

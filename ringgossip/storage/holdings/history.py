@@ -397,7 +397,7 @@ class History:
         """Return our files in the folder. Raises `OSError`."""
         try:
             return [path for path in self.folder.iterdir() if _OUR_NAMES.fullmatch(path.name)]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def restore_bases(self) -> None:

@@ -145,7 +145,7 @@ class Reader:
         try:
             with self._copies.files.get(source) as fd:
                 got = read_at(fd, view, index * overlay.chunk_size)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return self._damage.lose(overlay, f"{source.path} is gone", by_user=True)
         except OSError as problem:
             self._copies.files.reopen(source)
@@ -271,7 +271,7 @@ class Reader:
         try:
             self.inspect(stored)
             unchanged = stored.kind is not StoredFileKind.USER or stored.is_unmodified(None)
-        except (OSError, StoreError):
+        except OSError, StoreError:
             return False
         if stored.base is not None and not any(map(self.is_unchanged, self._table.stored_files(stored.base))):
             return False

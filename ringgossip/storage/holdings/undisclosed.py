@@ -27,7 +27,7 @@ class UndisclosedCopies:
         self._lock = Lock()
         try:
             self._hashes.update(path.read_text("ascii").split() if is_enabled else ())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._hashes.clear()
         self._saved = self._hashes.copy()
         if not self._saved:

@@ -243,7 +243,7 @@ class InPlace:
             found = Signature.of(os.fstat(fd))
             new = StoredFile(old.kind, old.path, found, record.root, record.chunk_size, own_ctime=found.ctime)
             self._holdings.index.ask(bound(_replace_rows, copies.row(record, new), list(old.records)))
-        except (OSError, StoreError):
+        except OSError, StoreError:
             # If this fails too, the mark stays, and the replica is repaired like any damaged one.
             replaced = without(full_set(chunk_count(old.size, old.chunk_size)), partial.borrowed)
             with contextlib.closing(undo.open()) as handle, handle as saved:

@@ -159,7 +159,7 @@ class Reuse:
                 else:
                     # Our own descriptor stays open if the file turns out to be damaged meanwhile.
                     self._opened.append(handle := stored.open())
-            except (OSError, StoreError):
+            except OSError, StoreError:
                 handle = None
             self._add(same, handle, stored.root)
         return missing
@@ -296,7 +296,7 @@ class Reuse:
             if done or failed:
                 yield set_of(done), set_of(failed)
 
-    def _update(self, buffer: memoryview) -> Generator[_Result, None, None]:
+    def _update(self, buffer: memoryview) -> Generator[_Result]:
         """Verify each chunk before writing it; an in-place update reads it into memory anyway."""
         partial = self._partial
         for span in self.spans:
@@ -309,12 +309,12 @@ class Reuse:
                 else:
                     yield (), (index,)
 
-    def _copy_and_verify(self, buffer: memoryview) -> Generator[_Result, None, None]:
+    def _copy_and_verify(self, buffer: memoryview) -> Generator[_Result]:
         with closing(_Verifier(self._partial)) as verifier:
             yield from self._pieces(verifier, buffer)
 
     def _find_files(
-        self, folder: ArrivingFolder, verifier: "_Verifier", buffer: memoryview
+        self, folder: ArrivingFolder, verifier: _Verifier, buffer: memoryview
     ) -> Iterator[_Result]:
         """Copy the end of a folder first: without the listing, other chunks would be written twice."""
         end = self._partial.written.length - 2
@@ -329,7 +329,7 @@ class Reuse:
     def _piece(self) -> int:
         return max(_PIECE, self._partial.record.chunk_size)
 
-    def _pieces(self, verifier: "_Verifier", buffer: memoryview) -> Iterator[_Result]:
+    def _pieces(self, verifier: _Verifier, buffer: memoryview) -> Iterator[_Result]:
         """Copy piece by piece, yielding the verification results of earlier pieces."""
         per_piece = self._piece // self._partial.record.chunk_size
         if self._partial.folder is not None:
@@ -395,7 +395,7 @@ class Reuse:
             try:
                 with span.source as fd:
                     return read_at(fd, view, first * chunk_size)
-            except (OSError, StoreError):
+            except OSError, StoreError:
                 pass
         if not span.root:
             return 0

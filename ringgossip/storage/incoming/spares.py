@@ -228,7 +228,7 @@ class Spares:
             # Make the rename durable, so that overwritten data can never appear at the old path.
             sync_folder(stored.path.parent)
             sync_folder(path.parent)
-        except (OSError, StoreError):
+        except OSError, StoreError:
             self._index.call(bound(tables.drop_partial, root=record.root))
             return False
         self.put(row, stored.hashed, stored.signature._replace(ctime=ctime))
@@ -412,7 +412,7 @@ class Spares:
             self._index.ask(work)
             path.rename(self._layout.part(record.root))
             sync_folder(path.parent)
-        except (OSError, StoreError):
+        except OSError, StoreError:
             if fd is not None:
                 os.close(fd)
             with self._lock:
@@ -438,7 +438,7 @@ class Spares:
                 self._holdings.reader.inspect(stored)
                 if self._clones:
                     return Basis(fd, BitSet.of(have.length, have.as_int() & stored.hashed), False, theirs)
-            except (OSError, StoreError):
+            except OSError, StoreError:
                 pass  # The next read of that copy reports the error.
             os.close(fd)
             remove(path)

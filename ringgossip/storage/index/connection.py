@@ -22,17 +22,15 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
-from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
 from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip._base.migrations import migrate
 from ringgossip._base.paths import exists
+from ringgossip._base.sqlite_errors import SQLITE_DAMAGE, sqlite_code
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.index.migrations import FORMAT_NUMBER, MIGRATIONS
-
-T = TypeVar("T")
 
 _APPLICATION: Final = 0x52474F53  # SQLite application_id; distinguishes the index from a user's database
 _EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
@@ -56,14 +54,12 @@ class IndexBroken(StoreError):
     """Corruption was found while the index was in use; the next start checks the whole file."""
 
 
-class Pending(Generic[T]):
+class Pending[T]:
     """A queued index operation and its eventual result."""
 
     __slots__ = ("__weakref__", "_commit", "answer", "done", "problem", "work")
 
-    def __init__(
-        self, work: Callable[[sqlite3.Connection], T], commit: "Callable[[Pending[T]], None]"
-    ) -> None:
+    def __init__(self, work: Callable[[sqlite3.Connection], T], commit: Callable[[Pending[T]], None]) -> None:
         self.work = work
         self._commit = commit
         self.answer: T | None = None
@@ -104,7 +100,7 @@ class Index:
         self._thread.start()
 
     @classmethod
-    def open(cls, path: Path, store: bytes) -> "Index":
+    def open(cls, path: Path, store: bytes) -> Index:
         """Open the index, or create one with the store id `store`.
 
         Raises `IndexDamaged`, or `StoreError` for a disk error or an unsupported format.
@@ -126,7 +122,7 @@ class Index:
             raise
         return cls(connection, born, path)
 
-    def call(self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
+    def call[T](self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
         """Queue `work` to run before any later operation. It may be rolled back and run again."""
         pending = self._put(work)
         if len(self._queue) > _QUEUE:
@@ -135,11 +131,11 @@ class Index:
             self._written.set()
         return pending
 
-    def ask(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def ask[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Run `work` and wait for its commit; raises `StoreError` on a disk error."""
         return self._put(work).result()
 
-    def read(self, work: Callable[[sqlite3.Connection], T], *, stale: bool = False) -> T:
+    def read[T](self, work: Callable[[sqlite3.Connection], T], *, stale: bool = False) -> T:
         """Run read-only `work` without waiting for a sync. With `stale`, skip the queued writes."""
         if self._sync_began is not None:
             self._has_held_up_read = True
@@ -178,7 +174,7 @@ class Index:
         if self._closed.is_set():
             raise StoreError("the store was closed")
 
-    def _put(self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
+    def _put[T](self, work: Callable[[sqlite3.Connection], T]) -> Pending[T]:
         pending = Pending(work, self._commit)
         with self._closing:
             self._require_open()

@@ -85,7 +85,7 @@ class Original:
             for path in self._files:
                 self._require_no_hidden_writer(path)
             unchanged = self._scan() == self._files
-        except (OSError, UsageError):
+        except OSError, UsageError:
             unchanged = False
         if not unchanged:
             raise OperationFailed(f"{self.path} changed meanwhile: offload it again when its writer is done")

@@ -148,7 +148,7 @@ def is_missing(path: str) -> bool:
             with os.scandir(folder) as entries:
                 return any(entries)
         os.stat(path)  # noqa: PTH116
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return True
     except OSError:
         pass

@@ -53,7 +53,7 @@ class ChangedPages:
     pages: set[int] = field(default_factory=set)
     missed: bool = False
 
-    def add(self, other: "ChangedPages") -> None:
+    def add(self, other: ChangedPages) -> None:
         self.pages |= other.pages
         self.missed = self.missed or other.missed
 

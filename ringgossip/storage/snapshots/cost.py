@@ -20,11 +20,11 @@ class Usage(NamedTuple):
     disk_bytes: int  # without reads from the page cache
 
     @classmethod
-    def so_far(cls) -> "Usage":
+    def so_far(cls) -> Usage:
         used = resource.getrusage(resource.RUSAGE_SELF)
         return cls(time.monotonic(), time.process_time(), _BLOCK_BYTES * (used.ru_inblock + used.ru_oublock))
 
-    def since(self, start: "Usage") -> "Usage":
+    def since(self, start: Usage) -> Usage:
         return Usage(
             self.seconds - start.seconds,
             self.cpu_seconds - start.cpu_seconds,

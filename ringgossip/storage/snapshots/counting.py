@@ -76,7 +76,7 @@ class GameCounter:
         if table and table[0] and "_rowid_" not in table[1].lower():
             try:
                 return _combined(list(self._walk(database, read, (table[0], -(2**63), 2**63 - 1), 0)))
-            except (ValueError, IndexError, struct.error):
+            except ValueError, IndexError, struct.error:
                 pass  # A single page, a table WITHOUT ROWID, or damage, which SQLite will report.
         return count_whole(database)
 

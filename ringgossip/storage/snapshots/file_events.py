@@ -12,12 +12,12 @@ import os
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import cache
 from pathlib import Path
 from threading import RLock
 from typing import Final
 
-from ringgossip._base.compat import StrEnum
 from ringgossip._base.descriptors import open_fd
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.inotify import CLOSE_WRITE, CREATE, DELETE, MODIFY, MOVE_SELF, MOVED, MOVED_TO

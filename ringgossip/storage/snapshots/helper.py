@@ -14,13 +14,12 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from enum import auto
+from enum import StrEnum, auto
 from pathlib import Path
 from typing import Any
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
-from ringgossip._base.compat import StrEnum
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip.content.descent import NO_DELETION, ROWS, Deletion
@@ -338,7 +337,7 @@ class SnapshotHelper:
         for process in (self._for_small, *self._for_large):
             process.close()
 
-    def __enter__(self) -> "SnapshotHelper":
+    def __enter__(self) -> SnapshotHelper:
         return self
 
     def __exit__(self, *_: object) -> None:

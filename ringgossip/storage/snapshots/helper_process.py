@@ -114,7 +114,7 @@ class HelperProcess:
                 return None
             facts: dict[str, Any] = json.loads(head)
             blob = _read_exactly(process.stdout, facts.pop("blob"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The pipe broke, or `close` closed it concurrently.
             return None
         if blob is None:

@@ -15,6 +15,7 @@ from ctypes import byref, c_char_p, c_double, c_int64, c_void_p
 from typing import Any, Final
 
 from ringgossip._base.bounded import put_newest
+from ringgossip._base.sqlite_errors import SQLITE_DAMAGE
 
 _MAX_RESULTS: Final = 256
 _SYSTEM_LIBRARIES: Final = ("libsqlite3.so.0", "libsqlite3.dylib")
@@ -23,7 +24,23 @@ _OPEN_READONLY, _OPEN_URI = 0x1, 0x40
 _INTEGER, _FLOAT, _TEXT, _BLOB = 1, 2, 3, 4
 _TRANSIENT: Final = c_void_p(-1)  # makes SQLite copy a bound value
 _OK, _ROW, _DONE = 0, 100, 101
-_DAMAGE: Final = {11: "SQLITE_CORRUPT", 26: "SQLITE_NOTADB"}
+# The primary result codes that callers tell apart with `sqlite_code`.
+_ERROR_NAMES: Final = {
+    1: "SQLITE_ERROR",
+    3: "SQLITE_PERM",
+    5: "SQLITE_BUSY",
+    6: "SQLITE_LOCKED",
+    7: "SQLITE_NOMEM",
+    8: "SQLITE_READONLY",
+    9: "SQLITE_INTERRUPT",
+    10: "SQLITE_IOERR",
+    11: "SQLITE_CORRUPT",
+    13: "SQLITE_FULL",
+    14: "SQLITE_CANTOPEN",
+    15: "SQLITE_PROTOCOL",
+    18: "SQLITE_TOOBIG",
+    26: "SQLITE_NOTADB",
+}
 
 
 def load_library() -> ctypes.CDLL | None:
@@ -33,7 +50,7 @@ def load_library() -> ctypes.CDLL | None:
         try:
             library = ctypes.CDLL(name)
             version = divmod(library.sqlite3_libversion_number() // 1000, 1000)
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             continue
         if version >= min(_MIN_VERSION, sqlite3.sqlite_version_info[:2]):
             library.sqlite3_errmsg.restype = c_char_p
@@ -157,8 +174,7 @@ class LibraryConnection:
         if code in (_OK, _DONE):
             return
         message = self._library.sqlite3_errmsg(self._handle).decode(errors="replace")
-        if code not in _DAMAGE:
-            raise sqlite3.OperationalError(message)
-        error = sqlite3.DatabaseError(message)
-        vars(error).update(sqlite_errorname=_DAMAGE[code])  # for `sqlite_code`
+        name = _ERROR_NAMES.get(code, "")
+        error = sqlite3.DatabaseError(message) if name in SQLITE_DAMAGE else sqlite3.OperationalError(message)
+        vars(error).update(sqlite_errorname=name)
         raise error

@@ -26,8 +26,8 @@ from queue import SimpleQueue
 from typing import Any, BinaryIO, NamedTuple
 
 from ringgossip import __version__
-from ringgossip._base.compat import SQLITE_DAMAGE, sqlite_code
 from ringgossip._base.durable import sync_file
+from ringgossip._base.sqlite_errors import SQLITE_DAMAGE, sqlite_code
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import GameCounts, Queryable, schema_too_new, size_with_wal, uri_of
@@ -516,7 +516,7 @@ def _reply(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
     return _answer_snapshot(request, blob, lists) if blob else answer(request)
 
 
-def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
+def read_requests(source: BinaryIO, requests: SimpleQueue[Answer]) -> None:
     """Queue requests until stdin closes or the parent process changes, then exit the process."""
     parent = os.getppid()
     descriptor = source.fileno()

@@ -78,7 +78,7 @@ class RowCounter:
             number = children[index]
         raise ValueError("the b-tree has a cycle")
 
-    def _sums_of(self, read: ReadPage, number: int, depth: int) -> "array[int]":
+    def _sums_of(self, read: ReadPage, number: int, depth: int) -> array[int]:
         if number in self._sums:
             return self._sums[number]
         page = read(number, _WHOLE_PAGE)

@@ -35,7 +35,6 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from ringgossip._base.compat import max_attached
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import Queryable, uri_of
@@ -102,13 +101,13 @@ class Sample(msgspec.Struct, array_like=True):
     columns: list[str] = []
     link: str = ""  # the column of `game_moves` with a game's key
     is_ordered: bool = False  # `games` begins with the newest
-    tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
+    tables: list[Sample] | None = None  # without a table `games`: a sample of each table
     finished: FinishedGames | None = None  # of all finished games
     played: FinishedGames | None = None  # unused, but stored samples have this position
     rowids: tuple[int, int] | None = None  # the first and the last, for one of `tables`
     kept_up_to: int | None = None  # the last rowid of the version that holders keep for deleted rows
     row_bytes: int = 1  # an estimate
-    others: "list[Sample]" = []  # with `games` but without `game_moves`: a sample of each other table
+    others: list[Sample] = []  # with `games` but without `game_moves`: a sample of each other table
     census: _Census | None = None  # of a large table, or of `games` beside one
     moves_rows: bool = False  # A row was seen to get a new rowid, as with `INSERT OR REPLACE`.
     counted: int | None = None  # see `count_rows`
@@ -127,7 +126,7 @@ class Sample(msgspec.Struct, array_like=True):
         return self.rows * self.row_bytes
 
     @property
-    def large_tables(self) -> "list[Sample]":
+    def large_tables(self) -> list[Sample]:
         """Other than `games`. A few rows are taken for settings or a state."""
         tables = [table for table in self.tables or self.others if table.rows >= _SPREAD]
         largest = max(table.size for table in (self, *tables))
@@ -138,7 +137,7 @@ class Sample(msgspec.Struct, array_like=True):
         return self.rowids is None and self.counted == _MAX_SCANNED
 
     @property
-    def largest_table(self) -> "Sample | None":
+    def largest_table(self) -> Sample | None:
         """Of a database without a table `games`."""
         return max(self.large_tables, key=lambda table: table.size, default=None) if self.tables else None
 
@@ -159,7 +158,7 @@ class Sample(msgspec.Struct, array_like=True):
         return msgspec.msgpack.encode(self)
 
     @staticmethod
-    def unpack(packed: bytes) -> "Sample":
+    def unpack(packed: bytes) -> Sample:
         """Decode a sample. An unreadable one matches no database."""
         try:
             return msgspec.msgpack.decode(packed, type=Sample)
@@ -239,7 +238,7 @@ def is_recreated(database: Queryable, file: str, earlier: Sample, continuity: Co
         found = [_is_same(database, earlier, game, file) for game in settled or games]
         if _is_rewound(database, file, earlier, continuity):
             return True
-    except (sqlite3.Error, UnicodeError):
+    except sqlite3.Error, UnicodeError:
         return True
     present = [same for same in found if same is not None]
     return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
@@ -250,7 +249,7 @@ def lacks_sampled_game(database: Queryable, earlier: Sample) -> bool:
     finished = (game for game in earlier.games or () if not game.in_progress)
     try:
         return any(_row(database, earlier, game.key) is None for game in finished)
-    except (sqlite3.Error, UnicodeError):
+    except sqlite3.Error, UnicodeError:
         return True
 
 
@@ -349,7 +348,7 @@ def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
     for table in sample.tables or [sample]:
         try:
             rows = [_is_same(database, table, row, "") for row in table.games or () if not row.in_progress]
-        except (sqlite3.Error, UnicodeError):
+        except sqlite3.Error, UnicodeError:
             return Overlap.NONE
         # The first rows of two unrelated databases may be equal by chance, and a clean-up spares the newest.
         has_newest = rows[:1] == [True] if table.is_ordered else any(rows)
@@ -398,7 +397,7 @@ def overlap_of_copies(old: Path, new: Path) -> Overlap:
         return of_games if of_games is Overlap.NEWEST else Overlap.NONE
 
 
-def open_copy(path: Path) -> "contextlib.closing[sqlite3.Connection]":
+def open_copy(path: Path) -> contextlib.closing[sqlite3.Connection]:
     """Open a snapshot or a replica, without locks or journals."""
     return contextlib.closing(sqlite3.connect(f"{uri_of(path)}?mode=ro&immutable=1", uri=True))
 
@@ -578,7 +577,7 @@ def _lost_rows(database: Queryable, table: Sample, continuity: Continuity) -> li
     """Return for each sampled row whether it is gone, or has another payload."""
     try:
         found = [_is_same(database, table, row, "") for row in _reduced(table, _payload(table))]
-    except (sqlite3.Error, UnicodeError):
+    except sqlite3.Error, UnicodeError:
         return [True] * len(table.games or ())
     if continuity is not Continuity.INTERRUPTED and False not in found[_NEWEST:]:
         return [same is None for same in found]  # The newest rows may still be written.
@@ -654,7 +653,7 @@ def _has_key_of_its_own(old: Path, table: Sample, others: Sequence[Path], stop: 
     query = f"SELECT 1 FROM main.{name} AS t WHERE true"
     with open_copy(old) as database:
         database.set_progress_handler(stop, 100_000)
-        for number, other in enumerate(others[-max_attached(database) :]):
+        for number, other in enumerate(others[-database.getlimit(sqlite3.SQLITE_LIMIT_ATTACHED) :]):
             database.execute(f"ATTACH ? AS other{number}", (f"{uri_of(other)}?mode=ro&immutable=1",))
             if database.execute(f"PRAGMA other{number}.table_info({name})").fetchall():
                 query += f" AND NOT EXISTS (SELECT 1 FROM other{number}.{name} AS twin WHERE {same_key})"

@@ -462,7 +462,7 @@ class LiveDatabases:
             hashes = self._trusted_hashes(stored)
             size = stored.path.lstat().st_size if stored.is_dense else stored.size
             stored.path.rename(path)
-        except (OSError, StoreError):
+        except OSError, StoreError:
             return False
         signature, until = stored.signature._replace(size=size), monotonic() + IDLE_SECONDS
         self._add_spare(path, _Spare(base, hashes, signature, until, is_delta=stored.own is not None))

@@ -594,9 +594,9 @@ def _retried_if_disturbed(
 
     try:
         yield
-    except (NoRoom, PassNotDue):
+    except NoRoom, PassNotDue:
         raise
-    except (RinggossipError, sqlite3.Error):
+    except RinggossipError, sqlite3.Error:
         require_undisturbed()
         raise
     require_undisturbed()

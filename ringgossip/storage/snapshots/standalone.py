@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
-from ringgossip._base.compat import sqlite_code
+from ringgossip._base.sqlite_errors import sqlite_code
 from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.snapshots.wal import Generation, checksum

@@ -101,7 +101,7 @@ class UnindexedFiles:
                 return None
             if holdings.table.versions(record.key):
                 return None  # A version arrived while the file was hashed.
-        except (OSError, ArtifactRefused):
+        except OSError, ArtifactRefused:
             return None
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):

@@ -39,7 +39,7 @@ class Machine(Node):
         self.typed = typed
         cluster.nodes[f"machine-{number}"] = self
 
-    def start(self, **_: object) -> "Machine":
+    def start(self, **_: object) -> Machine:
         self._starts += 1
         ours = {
             "RINGGOSSIP_JOIN": "" if self.typed else self.token,

@@ -36,7 +36,7 @@ def committed(logs: list[Path]) -> dict[str, int]:
     return {id_: int(content) for id_, content in lines}
 
 
-def play(cluster: Cluster, folder: Path, number: int) -> "subprocess.Popen[bytes]":
+def play(cluster: Cluster, folder: Path, number: int) -> subprocess.Popen[bytes]:
     folder.mkdir(exist_ok=True)
     command = [sys.executable, selfplay.__file__, str(folder / "selfplay.db"), f"{folder}.log", str(number)]
     cluster.others.append(subprocess.Popen(command))

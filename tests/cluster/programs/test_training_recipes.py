@@ -37,7 +37,7 @@ class Programs:
         self._folder = folder
         self._running: list[subprocess.Popen[bytes]] = []
 
-    def start(self, name: str, node: Node, *arguments: object) -> "subprocess.Popen[bytes]":
+    def start(self, name: str, node: Node, *arguments: object) -> subprocess.Popen[bytes]:
         """Start the program `name`, connected to `node`."""
         folder = self._folder / f"{node.name}-{name}-{len(self._running)}"
         folder.mkdir()

@@ -29,7 +29,7 @@ if __name__ == "__main__":
 """
 
 
-def index_of(node: Node) -> "closing[sqlite3.Connection]":
+def index_of(node: Node) -> closing[sqlite3.Connection]:
     return closing(sqlite3.connect(Path(node.keys["data"]) / "index.db"))
 
 

@@ -64,7 +64,7 @@ def content(path: Path, mode: str | None = None) -> bytes:
                 with suppress(FileNotFoundError):
                     shutil.copyfile(f"{real}{end}", f"{folder}/copy{end}")
             return _games(Path(folder, "copy"), "mode=rw")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return b""
 
 

@@ -46,7 +46,7 @@ class Item:
     series: list[Data] = field(default_factory=list)  # the `newest` rules that have applied to it
     vouchers: set[tuple[str, str]] = field(default_factory=set)  # (command, machine)
 
-    def may_be_newer(self, other: "Item") -> bool:
+    def may_be_newer(self, other: Item) -> bool:
         """Return whether this was saved later, or has a higher number and was found together with `other`."""
         is_higher = any(
             here == there and number(name) > number(its) > 0

@@ -32,7 +32,7 @@ KINDS = ("models", "games", "files", "logs")
 _STARTED = trio.lowlevel.RunVar[list["Machine"]]("started machines")
 
 
-def started_machines() -> list["Machine"]:
+def started_machines() -> list[Machine]:
     """Return the machines whose peers have run in this event loop. The list grows as more of them start."""
     if _STARTED.get(None) is None:
         _STARTED.set([])

@@ -21,7 +21,7 @@ async def finds(machine, *expected):
     def is_right():
         try:
             return games(machine) == Counter(expected)
-        except (OSError, sqlite3.Error):
+        except OSError, sqlite3.Error:
             return False  # A link is about to be changed.
 
     with trio.move_on_after(40):

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 def require_attributes(folder: Path) -> None:
     try:
         os.setxattr(folder, "user.probe", b"")
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         pytest.skip("needs extended attributes")
 
 

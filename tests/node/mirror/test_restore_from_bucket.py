@@ -52,7 +52,7 @@ class Line:
         self.stuck: list[UseBucket] = []
 
     @contextmanager
-    def installed(self) -> Iterator["Line"]:
+    def installed(self) -> Iterator[Line]:
         run = Uploads._run
 
         def run_unless_slow(uploads: Uploads, job, now: float) -> list:

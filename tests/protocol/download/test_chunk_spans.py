@@ -58,11 +58,11 @@ class Sender:
         self.effects: Out = []
         self.refused: list[int] = []
 
-    def hear(self, message) -> "Sender":
+    def hear(self, message) -> Sender:
         self.effects += self.serving.receive(message, A, LinkId(1), 0.0)
         return self
 
-    def request(self, indices, number: int = 1, **more) -> "Sender":
+    def request(self, indices, number: int = 1, **more) -> Sender:
         return self.hear(GetChunks(number, RECORD.root, tuple(indices), **more))
 
     def bodies(self, unreadable: int = -1) -> list[tuple[int, int]]:

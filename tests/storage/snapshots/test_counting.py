@@ -11,7 +11,6 @@ from ringgossip.content.kinds.games import count_games
 from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.roster import read_runs
 from ringgossip.storage.snapshots.row_counts import RowCounter
-from tests.helpers.database_image import image_of
 from tests.helpers.release_cases import seed_cases
 
 PAGE = 512  # Small pages give the b-tree three levels.
@@ -31,7 +30,7 @@ class Games:
 
     def check(self):
         """Compare the counts; return how many steps SQLite made for the counter."""
-        image, steps = image_of(self.database), []
+        image, steps = self.database.serialize(), []
         pages = {at // PAGE + 1: image[at : at + PAGE] for at in range(0, len(image), PAGE)}
         changed = {number for number in pages if pages[number] != self.pages.get(number)}
         self.counter.invalidate(changed)

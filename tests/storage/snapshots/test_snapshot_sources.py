@@ -67,7 +67,7 @@ def source(tmp_path: Path) -> Path:
 
 def start_hanging_writer(
     source: Path, journal_mode: str, program: str = HANGING_WRITER
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     writer = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(program), str(source), journal_mode],
         stdout=subprocess.PIPE,
@@ -150,7 +150,7 @@ def test_special_characters_in_names_are_not_uri_options(helper: SnapshotHelper,
     assert snapshot(helper, odd).games_total == 0
 
 
-def locking_writer(source: Path, pragma: str) -> "closing[sqlite3.Connection]":
+def locking_writer(source: Path, pragma: str) -> closing[sqlite3.Connection]:
     """Commit 100 games, and return the connection. Its transactions spill into the main file."""
     writer = sqlite3.connect(source, isolation_level=None)
     writer.executescript(f"""PRAGMA {pragma}; PRAGMA cache_size=5; CREATE TABLE games(score, body);

@@ -8,7 +8,6 @@ from typing import IO
 import pytest
 
 from ringgossip.storage.snapshots.changed_pages import WalTracker
-from tests.helpers.database_image import image_of
 from tests.helpers.release_cases import at_release
 
 
@@ -84,7 +83,7 @@ class Writer:
         return self.opened[-1].fileno()
 
     def pages(self, page_size: int) -> list[bytes]:
-        image = image_of(self.database)
+        image = self.database.serialize()
         # Ignore the first page: SQLite updates counters in it at a checkpoint, and a snapshot always rereads
         # it.
         return [

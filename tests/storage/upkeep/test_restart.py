@@ -29,7 +29,7 @@ def test_restart_hashes_no_unchanged_file(tmp_path: Path, files: int) -> None:
             source = tables.SourceRow(signature.pack(), manifest.root, {}, ())
             rows.append((manifest, tables.HoldingRow(record, "user", str(path), signature, False), source))
 
-        def write(database: "manifests.sqlite3.Connection") -> None:
+        def write(database: manifests.sqlite3.Connection) -> None:
             for manifest, row, source in rows:
                 manifests.put(database, manifest)
                 tables.put_holding(database, row)

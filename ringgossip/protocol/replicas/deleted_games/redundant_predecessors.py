@@ -55,7 +55,7 @@ _NO_RESULT: Final = _ComparisonResult(missing=None, problem="")
 
 
 # One round over all predecessors. It yields a removal, or a comparison whose result it then receives.
-_Round = Generator[RemoveCopy | CompareGames, _ComparisonResult, None]
+_Round = Generator[RemoveCopy | CompareGames, _ComparisonResult]
 
 
 class RedundantPredecessors:

@@ -8,10 +8,9 @@ every removal until a row names it, and a new cause removes nothing that is clai
 true: that the artifact has expired, or that enough other nodes have pledged their copies.
 """
 
-from enum import auto
+from enum import Flag, auto
 from typing import Final, NamedTuple
 
-from ringgossip._base.compat import Flag
 from ringgossip.protocol.core import Cause
 
 

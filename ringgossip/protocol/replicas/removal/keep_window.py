@@ -34,7 +34,7 @@ class Dated:
     size: int  # of the version, or of the checkpoint that it stands for
 
     @classmethod
-    def of(cls, record: Record, born: int) -> "Dated":
+    def of(cls, record: Record, born: int) -> Dated:
         """Place a version in the order of eviction, given the time from which it ages."""
         author_time = position(record)[0]  # 0 if unknown
         if author_time:
@@ -46,7 +46,7 @@ class Dated:
     def _tie_breaker(self) -> tuple[Position, int, str, bytes]:
         return position(self.record), self.record.sequence, self.record.origin, self.record.hash
 
-    def __lt__(self, other: "Dated") -> bool:
+    def __lt__(self, other: Dated) -> bool:
         if self.time != other.time:
             return self.time < other.time
         if self is other:
