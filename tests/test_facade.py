@@ -330,8 +330,11 @@ def test_subscription_outlives_its_loop_and_the_peer(tmp_path: Path, monkeypatch
     with pytest.raises(UsageError, match="must take two arguments"):
         subscribe(heard.append)
 
+    def hear(event_type: OnlyForTypeCheckers, payload: Any) -> None:  # noqa: F821
+        heard.append(event_type)
+
     async def set_up() -> Any:
-        return subscribe(lambda event_type, payload: heard.append(event_type))
+        return subscribe(hear)
 
     def is_heard(peer: PeerProcess) -> bool:
         peer.client.sync("npz", ["nobody"])

@@ -1,6 +1,8 @@
 """Public names resolve, and are imported lazily."""
 
 import ast
+import importlib
+import inspect
 import subprocess
 import sys
 from pathlib import Path
@@ -63,3 +65,12 @@ def test_result_tuples_keep_their_length() -> None:
     from ringgossip.results import Artifact, Receipt
 
     assert (len(Receipt._fields), len(Artifact._fields)) == (8, 13)
+
+
+@pytest.mark.parametrize("module", ["ringgossip.api.client", "ringgossip.embedded.peer"])
+def test_signatures_can_be_inspected(module: str) -> None:
+    """`create_autospec` evaluates annotations, so names that only type checkers import must be quoted."""
+    classes = [one for _, one in inspect.getmembers(importlib.import_module(module), inspect.isclass)]
+    ours = [one for one in classes if one.__module__ == module]
+    methods = [method for one in ours for _, method in inspect.getmembers(one, inspect.isfunction)]
+    assert len([inspect.signature(method) for method in methods]) > 20

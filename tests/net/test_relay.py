@@ -97,7 +97,7 @@ async def test_member_with_relaying_disabled_is_not_asked(nodes, tmp_path: Path)
             changed, waiting = carol.reload(replace(settings, forward=Forward()))
             assert (changed, waiting) == (("forward",), ())
             await until_async(lambda: "bob" in {link["peer"] for link in alice.status()["links"]})
-        assert rank() is not None
+            await until_async(lambda: rank() is not None)  # Bob may have heard of the change first.
         assert carol.status()["forwarding"]["connections"] in (1, 2), "one for each side that dialled"
         assert carol.status()["forwarding"]["bytes_today"] > 0
 

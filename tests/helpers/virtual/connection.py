@@ -18,7 +18,7 @@ uri, timeout = sys.argv[1:]
 database = None
 for line in sys.stdin:
     try:
-        database = database or sqlite3.connect(uri, int(timeout), uri=True, isolation_level=None)
+        database = database or sqlite3.connect(uri, timeout=int(timeout), uri=True, isolation_level=None)
         answer = database.execute(*json.loads(line)).fetchall()
     except sqlite3.Error as error:
         answer = str(error)

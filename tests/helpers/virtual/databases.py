@@ -75,7 +75,7 @@ class Recorders:
         if keys.get("connected") or keys.get("how") == "and died":
             database = Connection(path, timeout=_LOCK_TIMEOUT)
         else:
-            database = sqlite3.connect(path, _LOCK_TIMEOUT, isolation_level=None)  # Saves a process.
+            database = sqlite3.connect(path, timeout=_LOCK_TIMEOUT, isolation_level=None)  # Saves a process.
         database.execute("PRAGMA synchronous=OFF")
         if "pragma" in keys:
             list(database.execute(f"PRAGMA {keys['pragma']}"))
