@@ -37,7 +37,8 @@ def saved(torch: Any, way: str, path: Path) -> Path:
     elif way == "legacy":
         torch.save(module.state_dict(), path, _use_new_zipfile_serialization=False)
     else:
-        torch.jit.save(torch.jit.script(module), path)
+        with path.open("wb") as file:
+            torch.export.save(torch.export.export(module.eval(), (torch.ones(2, 3),)), file)
     return path
 
 
@@ -47,7 +48,7 @@ def saved(torch: Any, way: str, path: Path) -> Path:
     [
         ("state_dict", ""),
         ("module", ""),
-        ("torchscript", ""),
+        ("export", ""),
         ("no_crc32", "13 of its 13 members have no checksum"),
         ("skip_data", "1 of its 7 members have no checksum"),
         ("legacy", ""),
