@@ -37,8 +37,8 @@ def saved(torch: Any, way: str, path: Path) -> Path:
     elif way == "legacy":
         torch.save(module.state_dict(), path, _use_new_zipfile_serialization=False)
     else:
-        with path.open("wb") as file:
-            torch.export.save(torch.export.export(module.eval(), (torch.ones(2, 3),)), file)
+        path = path.with_suffix(".pt2")
+        torch.export.save(torch.export.export(module.eval(), (torch.ones(2, 3),)), path)
     return path
 
 
