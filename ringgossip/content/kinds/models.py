@@ -51,7 +51,8 @@ def inspect_source(path: Path) -> Inspection:
             if head.startswith(_ZIP) and is_concatenation(file, size):
                 return Inspection(warnings=(f"{path.name} is a row of zips: their contents are unchecked",))
             if head.startswith(_ZIP):
-                return Inspection(warnings=_check_zip(file, size, path.name, from_torch=True))
+                from_torch = path.suffix not in _ZIP_SUFFIXES  # These formats have layouts of their own.
+                return Inspection(warnings=_check_zip(file, size, path.name, from_torch=from_torch))
             if format_of(head, path.suffix) is SAFETENSORS:
                 _check_size(file, size)
                 return Inspection()
