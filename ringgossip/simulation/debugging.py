@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from dataclasses import MISSING, dataclass, fields, replace
-from itertools import zip_longest
-from os.path import commonprefix
+from itertools import takewhile, zip_longest
+from operator import eq
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -232,7 +232,7 @@ def first_difference(
     for number, (left, right) in enumerate(zip_longest(one, other)):
         if left != right:
             before = tuple(line_text(line, 0, names) for line in one[max(0, number - _PRIOR_EVENTS) : number])
-            shared = len(commonprefix([left[4], right[4]])) if left and right else 0  # noqa: RUF071 - not paths
+            shared = sum(takewhile(bool, map(eq, left[4], right[4]))) if left and right else 0
             return Difference(
                 number,
                 before,
