@@ -120,7 +120,8 @@ def test_data_loader_workers_can_use_the_peer(node: Path) -> None:
         def __getitem__(self, index: int) -> int:
             return int(_healthy(node))
 
-    assert sum(int(each.sum()) for each in data.DataLoader(Positions(), num_workers=2)) == 4
+    loader = data.DataLoader(Positions(), num_workers=2, multiprocessing_context="fork")
+    assert sum(int(each.sum()) for each in loader) == 4
 
 
 @pytest.mark.parametrize("size", [10, 4_000_000], ids=["after the order was sent", "while it is sent"])
