@@ -9,7 +9,9 @@ from tests.search.playing import Play
 from tests.search.queues import draw_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
-GATE = (11, 12, 30)  # records that return late; an inbox that stops before its first batch; items sent again
+# Records that return late; an inbox that stops before its first batch; a lost batch in a reused slot; items
+# that are sent again.
+GATE = (11, 12, 13, 30)
 
 
 @pytest.mark.parametrize(

@@ -186,7 +186,7 @@ class QueueInbox:
         if not unopened or not self._rules() or not self._has_caught_up(now):
             return
         here = set(filter(self._query.holds, unopened))
-        obtainable = (batch for batch in unopened if batch in here or not self._query.is_lost(batch))
+        obtainable = (batch for batch in unopened if batch in here or not self._query.is_batch_lost(batch))
         ready = {batch for batch in here if self._knows_predecessors(batch, now)}
         if not (due := self._items.to_open(obtainable, ready, now)):
             return

@@ -300,7 +300,7 @@ class Outbox:
         oldest = self._files.oldest_change()
         are_all_here = all(self._query.is_living(inbox, now) for inbox in inboxes)
         for batch, is_done in batches:
-            is_lost = are_all_here and self._query.is_lost(batch.record)
+            is_lost = are_all_here and self._query.is_batch_lost(batch.record)
             batch.lost_since = min(batch.lost_since, now) if is_lost else math.inf
             is_resent = oldest > batch.record.attrs.published_at / 1000
             if is_resent and (is_done or now >= batch.lost_since + _LOST_SECONDS):

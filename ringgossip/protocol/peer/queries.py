@@ -463,6 +463,12 @@ class Queries(MemberQueries):
         """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
         return self.winning_version([record]) is None and not self._m.placement.bucket_evidence(record)
 
+    def is_batch_lost(self, batch: Record) -> bool:
+        """Like `is_lost`, for a queue. An older version of that name has other items, and is no fallback."""
+        surviving = self.winning_version([batch])
+        has_holder = surviving is not None and surviving.root == batch.root
+        return not has_holder and not self._m.placement.bucket_evidence(batch)
+
     def fallbacks(self) -> Mapping[ArtifactKey, Record | None]:
         """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
         return self._m.placement.fallbacks
