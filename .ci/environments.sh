@@ -6,6 +6,9 @@ python="$scratch/venv/bin/python"
 newest_python=3.15
 export PIP_CONSTRAINT="${PIP_CONSTRAINT:-} file://${PWD// /%20}/.ci/constraints.txt"
 
+# Some tests run as other users, who cannot follow a path through root's home, as that of pyenv is.
+PATH="$(python3 -c 'import os, sys; print(os.path.dirname(os.path.realpath(sys.executable)))'):$PATH"
+
 need() {  # need PART...: run install_PART unless that is done, and export the variables that it has set
     local part assignment
     for part in "$@"; do
