@@ -60,6 +60,12 @@ def test_stored_story_passes(name: str) -> None:
     assert any(one.endswith(("vouched", "committed")) or one.startswith("read") for one in reached)
 
 
+@pytest.mark.slow
+def test_checkpoint_that_is_gone_excuses_no_lost_one() -> None:
+    findings, _ = play(stored("checkpoint_ends_during_a_wait_for_all"), 700095)  # This seed has the timing.
+    assert [finding for finding in findings if not finding.is_guess] == []
+
+
 @pytest.mark.parametrize("known", [*map(expected_to_fail, KNOWN)])
 def test_known_failure(known: KnownFailure) -> None:
     for seed in range(known.seed, known.seed + 5):  # A race need not go wrong in every run.

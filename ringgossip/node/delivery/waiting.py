@@ -250,6 +250,8 @@ class WaitForAll:
                 f"at the timeout, items of {batch.origin} are not in the inbox: they have not arrived, "
                 "or wait until earlier ones with their names are taken"
             )
+        # What was there early in the wait may have been rotated away since.
+        self._found = [found for found in self._found if not self._has_ended(found.record)]
         self._excuse_superseded()
         for path, why in self._missing.items():
             more = f" (and {len(self._missing) - 1} more)" if len(self._missing) > 1 else ""
@@ -343,12 +345,17 @@ class WaitForAll:
             self._broken[step] = why_broken(step, self._query.is_lost)
         return step is not None and bool(self._broken[step])
 
+    def _has_ended(self, record: Record) -> bool:
+        return bool(self._query.unlisted(self._query.record(record.key) or record))
+
     def _excuse_superseded(self) -> None:
         """Turn each lost checkpoint into a warning on a later one that is here, or on the last whole save."""
         for path, lost in self._lost.items():
             for index, found in enumerate(self._found):
                 is_later = _supersedes(found.record, lost)
-                if is_later or (self._query.is_lost(lost) and _is_of_the_save_before(found.record, lost)):
+                is_earlier = self._query.is_lost(lost) and _is_of_the_save_before(found.record, lost)
+                # A trainer here may have deleted it during the wait.
+                if (is_later or is_earlier) and found.path.exists():
                     which = "is later" if is_later else "is of an earlier save"
                     warning = f"no living node holds {path}, but {found.path} {which}"
                     self._found[index] = found._replace(
