@@ -80,7 +80,7 @@ def strings_in(node: ast.AST) -> Iterator[str]:
     if isinstance(node, ast.JoinedStr):
         yield "".join(map(sample_text, node.values))
     elif is_call_of(node, "quoted") or is_call_of(node, "command_for"):
-        yield sample_text(ast.FormattedValue(node))
+        yield sample_text(ast.FormattedValue(node, conversion=-1))
     elif isinstance(node, ast.Constant) and isinstance(node.value, str):
         yield node.value
     else:
