@@ -3,12 +3,15 @@
 A user runs `ringgossip token -o trainer.token` in a mirrored run folder, which also has the job's `.env`.
 Workers are rented, and must get neither. A file's mode shows nothing, because `mkstemp` makes every file 600.
 
-A key counts only if it is the whole file, because a corpus may quote one. A token also counts inside a small
-file, such as a job script with `ringgossip join TOKEN`.
+A key counts only if it is the whole file, or a whole value of a JSON object, because a corpus may quote one.
+A token also counts inside a text, such as a job script with `ringgossip join TOKEN`, or that script's log.
+Only the start of a file is read, whatever its size: a log that was withheld stays so when it grows.
 """
 
+import json
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from fnmatch import fnmatchcase, translate
 from pathlib import Path
 from typing import Final
@@ -42,7 +45,7 @@ _CREDENTIAL_FILES: Final = (
 CREDENTIALS: Final = "files of this name usually hold credentials"
 
 _MIN_BYTES: Final = 64  # one gossip key
-_MAX_BYTES: Final = 64 << 10  # A private key with its chain of certificates has a few KiB.
+_HEAD_BYTES: Final = 64 << 10  # A private key with its chain of certificates has a few KiB.
 _SMALLEST_PAGE: Final = 512
 _TOKEN: Final = re.compile(r"ringgossip\d+_[\w-]{100}", re.ASCII)
 _WRAPPED_TOKEN: Final = re.compile(r"""["']?ringgossip\d+_[\w\s-]{100,}["']?""", re.ASCII)
@@ -82,22 +85,33 @@ def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: F
     text = content.decode("utf-8-sig", errors="replace").strip()
     if _TOKEN.search(text) or _WRAPPED_TOKEN.fullmatch(text):
         return "it has a token that admits machines to a cluster"
-    if _PRIVATE_KEY.search(text):
-        between_blocks = _PEM_BLOCK.sub("\n", text).splitlines()
-        if all(map(_PEM_ATTRIBUTE.fullmatch, between_blocks)):
-            return "it is a private key"
+    if _PRIVATE_KEY.search(text) and any(map(_is_private_key, [text, *_json_strings(text)])):
+        return "it is a private key"
     if is_gossip_key(text.partition("\n")[0].strip()):
         return "it holds this cluster's gossip keys"
     return ""
 
 
+def _is_private_key(text: str) -> bool:
+    between_blocks = _PEM_BLOCK.sub("\n", text).splitlines()
+    return bool(_PRIVATE_KEY.search(text)) and all(map(_PEM_ATTRIBUTE.fullmatch, between_blocks))
+
+
+def _json_strings(text: str) -> list[str]:
+    """Return the strings among the values of a JSON object, such as the key of a cloud's service account."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(parsed := json.loads(text), dict):
+            return [value for value in parsed.values() if isinstance(value, str)]
+    return []
+
+
 def secret_at(path: Path, size: int, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
-    """Like `secret_in`, for a file of this size. Blocks."""
-    if not _MIN_BYTES <= size <= _MAX_BYTES:
+    """Like `secret_in`, for the start of a file of this size. Blocks."""
+    if size < _MIN_BYTES:
         return ""
     if size % _SMALLEST_PAGE == 0 and is_database_file(path):
         return ""  # Closing a descriptor of it would drop the locks of a connection in this process.
-    return secret_in(first_bytes(str(path), _MAX_BYTES), is_gossip_key)
+    return secret_in(first_bytes(str(path), _HEAD_BYTES), is_gossip_key)
 
 
 def secret_inside(folder: Path, path: str, size: int) -> str:

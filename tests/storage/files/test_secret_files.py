@@ -1,5 +1,6 @@
 """Which files are secrets, and which only look like one."""
 
+import json
 import sqlite3
 from contextlib import closing
 
@@ -9,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import make_token
-from ringgossip.storage.files.secret_files import CredentialNames, secret_in
+from ringgossip.storage.files.secret_files import CredentialNames, secret_at, secret_in
 from ringgossip.storage.files.sqlite_files import is_journal
 
 KEY = Ed25519PrivateKey.generate()
@@ -37,8 +38,20 @@ def test_private_key_is_a_secret(content):
     assert secret_in(content) == "it is a private key"
 
 
+def test_log_with_a_token_stays_a_secret_when_it_grows(tmp_path, token):
+    size = (tmp_path / "job.log").write_bytes(b"+ ringgossip join %s\n" % token + b"loss 0.5\n" * 100_000)
+    assert "token" in secret_at(tmp_path / "job.log", size)
+
+
+def test_key_of_a_service_account_is_a_secret():
+    account = {"type": "service_account", "private_key": PRIVATE.decode(), "expires": None}
+    assert secret_in(json.dumps(account, indent=2).encode()) == "it is a private key"
+
+
 def test_corpus_may_quote_a_key():
-    for content in (PUBLIC, b"A key looks like this:\n" + PRIVATE, b"ringgossip join ringgossip1_..."):
+    quoted = b"A key looks like this:\n" + PRIVATE
+    sample = json.dumps({"text": quoted.decode(), "title": ""}).encode()
+    for content in (PUBLIC, quoted, sample, b"ringgossip join ringgossip1_..."):
         assert not secret_in(content)
 
 
