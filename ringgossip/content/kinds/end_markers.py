@@ -2,7 +2,6 @@
 
 import json
 import os
-from contextlib import suppress
 from typing import BinaryIO, Final
 
 import msgpack
@@ -24,7 +23,7 @@ _FLUSH_MARK: Final = b"\0\0\xff\xff"  # the empty block of zlib's Z_SYNC_FLUSH
 _GZIP_WBITS: Final = 31
 _STEP_BYTES: Final = 1 << 16
 _DEFLATED_STEP_BYTES: Final = 1 << 14  # It may inflate a thousandfold.
-_MAX_JSON_LINE_BYTES: Final = 16 << 20
+_MAX_JSON_BYTES: Final = 16 << 20
 _MAX_VALUE_BYTES: Final = 128 << 20  # msgpack buffers the value that it skips.
 
 
@@ -118,17 +117,36 @@ def check_gzip(file: BinaryIO, size: int) -> Verdict:
 
 
 def check_json(file: BinaryIO, size: int) -> Verdict:
-    """An object ends with a brace. So do the objects inside it, so that shows nothing."""
-    if _tail(file, size, _STEP_BYTES).rstrip(b", \t\r\n").endswith(b"}"):
+    """A file is truncated if its first value lacks its closing bracket.
+
+    The values inside end with that bracket too, so only parsing shows a cut right after one of them.
+    """
+    bracket = b"}" if file.read(1) == b"{" else b"]"
+    end = _tail(file, size, _STEP_BYTES).rstrip(b", \t\r\n")
+    if end.endswith(b"\n" + bracket):
+        return (
+            Verdict.UNKNOWN
+        )  # Inner brackets are indented. This spares each save's `tokenizer.json` a parse.
+    looks_closed = end.endswith(bracket)
+    if looks_closed and size > _MAX_JSON_BYTES:
         return Verdict.UNKNOWN
     file.seek(0)
-    head = file.read(min(size, _MAX_JSON_LINE_BYTES))
+    head = file.read(_MAX_JSON_BYTES)
     if b"\n{" in head:
-        return Verdict.UNKNOWN  # JSON Lines, which are sent while they grow
-    with suppress(ValueError, RecursionError):
-        json.JSONDecoder().raw_decode(head[:_STEP_BYTES].decode("latin-1"))
-        return Verdict.UNKNOWN  # Something follows the object, such as a comment.
-    return Verdict.TRUNCATED
+        return Verdict.UNKNOWN  # JSON Lines or a trace, which are sent while they grow
+    try:
+        # The quote ends a string that was cut, so that the parser reaches the end of the file.
+        json.JSONDecoder(object_hook=_discard).raw_decode(head.decode("latin-1") + '"')
+    except json.JSONDecodeError as error:
+        has_other_syntax = error.pos < len(head)  # such as a comment
+        return Verdict.UNKNOWN if looks_closed and has_other_syntax else Verdict.TRUNCATED
+    except ValueError, RecursionError:
+        return Verdict.UNKNOWN  # It is beyond the parser's limits.
+    return Verdict.UNKNOWN  # Another value may follow.
+
+
+def _discard(_parsed: object) -> None:
+    """Keep no parsed object in memory."""
 
 
 def check_msgpack(file: BinaryIO, size: int) -> Verdict:

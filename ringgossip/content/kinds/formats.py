@@ -84,7 +84,14 @@ FORMATS: Final = (
     ),
     Format("tar archive", end_markers.check_tar, rb".{257}ustar(  )?\0", (".tar",), is_checkpoint=False),
     Format("gzip file", end_markers.check_gzip, rb"\x1f\x8b\x08", (".gz", ".tgz"), is_checkpoint=False),
-    Format("JSON file", end_markers.check_json, None, (".json",), rb'\{\s*"', is_checkpoint=False),
+    Format(
+        "JSON file",
+        end_markers.check_json,
+        None,
+        (".json",),
+        rb'\{\s*"|\[\s*([\[{"]|-?[\d.]+,)',  # A log's line may begin with a time in brackets.
+        is_checkpoint=False,
+    ),
     Format("msgpack file", end_markers.check_msgpack, None, (".msgpack",), rb".", is_checkpoint=False),
 )
 
@@ -124,7 +131,7 @@ def judge(file: BinaryIO, size: int, name: str, *, replaces_content: bool = Fals
     """Return whether a file of `size` bytes is whole. Blocks, and may raise `OSError`.
 
     It reads headers and ends, and no checksums. Only gzip, msgpack and arrays of objects are read through, up
-    to 1 GiB.
+    to 1 GiB, and JSON up to 16 MiB.
     """
     suffix = "".join(name.rpartition(".")[1:])
     if size == 0 and suffix in (_SUFFIXES if replaces_content else _NEVER_EMPTY):

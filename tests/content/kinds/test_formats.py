@@ -93,6 +93,20 @@ def test_other_empty_files_pass(suffix):
     assert not is_truncated(b"", suffix)
 
 
+STATE = {
+    "log": [{"loss": 0.5, "text": "a {b} [c]"}, {"loss": float("nan"), "done": True}],
+    "best": {"step": [1]},
+}
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+@pytest.mark.parametrize("value", [STATE, [STATE, [STATE]], [0.5, [0.25], 1e-7]])
+def test_json_is_truncated_also_after_an_inner_bracket(value, indent):
+    whole = json.dumps(value, indent=indent).encode()
+    assert [length for length in range(8, len(whole)) if not is_truncated(whole[:length], ".json")] == []
+    assert not is_truncated(whole, ".json")
+
+
 LOOKALIKES = {
     "parents.csv": b"PARENT_ID,CHILD_ID\n1,2\n",
     "regions.tsv": b"PAR1\tchrX\t10001\t2781479\n",
@@ -104,6 +118,10 @@ LOOKALIKES = {
     "growing.json": b'{"loss": 1}\n{"lo',
     "long-lines.json": json.dumps({"text": "x" * 100_000}).encode() + b'\n{"te',
     "commented.json": b'{"lr": 1}\n// a comment\n',
+    "commented-inside.json": b'{"lr": 1, /* a comment */ "betas": [0.9, 0.99]}',
+    "diverged.json": b'{"loss": NaN, "name": "caf\xc3\xa9"}',
+    "trace.json": b'[\n{"ph": "B"},\n{"ph": "E"},\n',
+    "log.json": b"[2027-01-08 12:00] started\n[2027",
     "growing.pkl": pickle.dumps({"step": 1}) + pickle.dumps({"step": 2})[:-3],
     "growing.msgpack": msgpack.packb({"step": 1}) + msgpack.packb({"step": 2})[:-3],
     "other.msgpack": b"\xc1",
