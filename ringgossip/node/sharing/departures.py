@@ -12,10 +12,11 @@ drain fails until it is back, or a new file of its name continues it. If all tha
 was published, it is only in doubt: that is what an ordinary clean-up looks like, so a stop merely warns.
 """
 
+import resource
 import stat
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from heapq import nlargest
@@ -25,6 +26,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.bounded import put_newest
+from ringgossip._base.clock import monotonic
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import Descent, descent
@@ -38,7 +40,11 @@ from ringgossip.node.sharing.stray_wals import HeldWal
 from ringgossip.problems import Problem, problem
 from ringgossip.storage.published.originals import can_find_writers
 
-_MAX_FILES: Final = 64  # Each takes up to two descriptors.
+_MIN_FILES: Final = 64  # The files that changed last are followed, however long ago that was.
+# Further ones are followed for this long after a change, because a large machine has a writer on each core.
+_ACTIVE_SECONDS: Final = 3600.0
+_MAX_FILES: Final = 512  # Each scan checks each of them.
+_DESCRIPTORS_PER_FILE: Final = 8  # A file takes two, and together they may take a quarter of our limit.
 _MAX_WARNINGS: Final = 20
 _WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
 
@@ -51,6 +57,7 @@ class _GameFile:
     signature: Signature
     main: Held | None
     wal: HeldWal | None
+    changed_at: float = field(default_factory=monotonic)  # when a scan noticed that
     done: Signature | None = None  # `Seen.done`, from an attempt that still found the file
     version: Record | None = None  # of its name, from before that scan
 
@@ -89,6 +96,7 @@ class Departures:
         self._selection = selection_of(attempts.share)
         self._found: dict[str, Signature] = {}
         self._files: dict[str, _GameFile] = {}  # the one that changed last is last
+        self._max_files = _max_files()
         self._leaving: list[_GameFile] = []
         self._departures: list[tuple[_Departure, _GameFile]] = []
         self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
@@ -121,15 +129,22 @@ class Departures:
                 self._note_stray_wal(name, file)
         self._attempts.stray_wals.scanned(self._attempts.scanner.top, found)
         files.update(found)
-        for name in reversed(nlargest(_MAX_FILES, changed, key=lambda name: files[name].mtime)):
+        for name in reversed(nlargest(self._max_files, changed, key=lambda name: files[name].mtime)):
             with suppress(OSError):
                 self._follow(name, files[name])
+        self._release_idle_files()
         self._unpublished = {
             departure: at
             for departure, at in self._unpublished.items()
             if departure.location is None or inode_at(departure.location) == departure.inode
             if departure.is_followed or not self._is_back(departure)
         }
+
+    def _release_idle_files(self) -> None:
+        active_since = monotonic() - _ACTIVE_SECONDS
+        for name in list(self._files)[:-_MIN_FILES]:
+            if self._files[name].changed_at < active_since:
+                del self._files[name]
 
     def _is_back(self, departure: _Departure) -> bool:
         """The next file may get the inode of one that was moved to another disk, but begins smaller."""
@@ -160,7 +175,7 @@ class Departures:
             if known is not None and inode_at(path) != inode:
                 wal = wal or known.wal  # It has left just now, perhaps while it was open.
             if main is None or main.inode == inode:  # Otherwise the name was reused just now.
-                put_newest(self._files, name, _GameFile(inode, signature, main, wal), _MAX_FILES)
+                put_newest(self._files, name, _GameFile(inode, signature, main, wal), self._max_files)
 
     def _hold_wal(self, name: str, inode: int) -> HeldWal | None:
         """Hold the WAL of a name, unless it may belong to another database than `inode`.
@@ -313,6 +328,13 @@ class Departures:
             f"{departure.obstacle}",
             "put it back if you still have it; next time, close it and remove it with `ringgossip offload`",
         )
+
+
+def _max_files() -> int:
+    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if allowed == resource.RLIM_INFINITY:
+        return _MAX_FILES
+    return max(_MIN_FILES, min(_MAX_FILES, allowed // _DESCRIPTORS_PER_FILE))
 
 
 def _has_lost_wal(main: Held, wal: Held) -> bool:

@@ -70,6 +70,22 @@ async def test_last_games_arrive_from_files_that_have_left(start: Start, a: Mach
 
 
 @on(**PAIR)
+async def test_last_games_arrive_from_a_hundred_writers_that_move_their_files(start: Start, a, b) -> None:
+    paths = [a.work / f"games/{core}.jsonl" for core in range(100)]
+    for path in paths:
+        path.write_text(f"[{path.stem}]\n")
+    await trio.sleep(15)
+    await next_tick()
+    for path in paths:
+        with path.open("a") as file:
+            file.write("[-1]\n")
+        path.rename(a.work / path.name)
+    assert (await a.peer.drain(60)).complete
+    await trio.sleep(5)
+    assert [path.name for path in paths if "[-1]" not in (b.work / "games/a" / path.name).read_text()] == []
+
+
+@on(**PAIR)
 async def test_drain_fails_while_a_wal_has_no_database(start: Start, a: Machine, b: Machine) -> None:
     wal = a.work / "games/renamed.db-wal"
     wal.write_bytes(b"the last games")
