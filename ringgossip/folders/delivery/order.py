@@ -5,12 +5,14 @@ them in order (`folders/sharing/saves.py`). So a file waits while an earlier one
 delivered here. What a log appends does not wait.
 
 A file that is lost, or for which this node has no room, holds up the later ones only for `_STUCK_SECONDS`.
-One that this node does not want, or cannot write to its path, holds up none.
+But an empty file says that its folder is complete, so it waits on for the skipped files of that folder.
+A file that this node does not want, or cannot write to its path, holds up none.
 """
 
 import math
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
+from posixpath import dirname
 from typing import Final
 
 from ringgossip.content.order import is_mirrored
@@ -45,6 +47,15 @@ class _Line:
     by_turn: list[tuple[_Turn, Slot]] = field(default_factory=list)  # a heap of `due`, and of outdated items
     waiting: set[Slot] = field(default_factory=set)  # those that are on this node, and were held back
     stuck_since: float = math.inf
+    # The files that later ones have overtaken, in order, under each folder that contains them.
+    skipped: dict[str, dict[Slot, Record]] = field(default_factory=dict)
+    markers: dict[tuple[Slot, Record], set[Slot]] = field(default_factory=dict)  # by the file that they await
+
+    def skip(self, slot: Slot, record: Record) -> None:
+        folder = record.name.removesuffix("/")
+        while folder:
+            folder = dirname(folder)
+            self.skipped.setdefault(folder, {})[slot] = record
 
 
 class DeliveryOrder:
@@ -67,17 +78,44 @@ class DeliveryOrder:
     def hold(self, slot: Slot, record: Record, now: float) -> WhenMissing | None:
         """Return why a version must not be put into its slot yet; None if it may."""
         line = self._lines.get((record.kind, record.origin))
-        if line is None or slot not in line.due or self._folder.has(slot, record.root.hex()):
+        if line is None or self._folder.has(slot, record.root.hex()):
             return None
+        if slot not in line.due:
+            return self._hold_marker(line, slot, record, now)
         entry = self._folder.entry(slot)
         if entry is not None and may_append(entry, record, once=False):
             return None
         if self._may_lack_records(record, now):
             return WhenMissing.LATER
         if self._is_next(line, _turn_of(record), now):
-            return None
+            return self._hold_marker(line, slot, record, now)
         line.waiting.add(slot)
         return WhenMissing.HELD
+
+    def _hold_marker(self, line: _Line, slot: Slot, record: Record, now: float) -> WhenMissing | None:
+        """Hold an empty file whose folder lacks an earlier one. It leaves the line, so that others go on."""
+        if record.size:
+            return None
+        missing = self._first_skipped(line, dirname(record.name), now)
+        if missing is None:
+            return None
+        part_slot, part = missing
+        if _turn_of(part) > _turn_of(record):
+            return None
+        line.markers.setdefault(missing, set()).add(slot)
+        self._folder.notes[slot.path] = f"waits for {part_slot.path}, which was written before it"
+        self.decided(slot, now)
+        return WhenMissing.HELD
+
+    def _first_skipped(self, line: _Line, folder: str, now: float) -> tuple[Slot, Record] | None:
+        """Return the earliest skipped file that a folder still lacks, and forget those before it."""
+        skipped = line.skipped.get(folder, {})
+        while skipped:
+            slot, record = next(iter(skipped.items()))
+            if self._is_lacking(slot, record, now):
+                return slot, record
+            del skipped[slot]
+        return None
 
     def decided(self, slot: Slot, now: float) -> None:
         """Note that a slot does not wait for its turn. If its version is here, later files may follow."""
@@ -92,7 +130,12 @@ class DeliveryOrder:
         """Schedule the files whose predecessors have ended, or are stuck."""
         for author, line in list(self._lines.items()):
             self._release(line, now)
-            if not line.due:
+            for part in [part for part in line.markers if not self._is_lacking(*part, now)]:
+                for marker in sorted(line.markers.pop(part)):
+                    self._folder.schedule(marker)
+            if self._first_skipped(line, "", now) is None:
+                line.skipped.clear()
+            if not line.due and not line.skipped:
                 del self._lines[author]
 
     def _ordered_versions(self, slot: Slot) -> list[Record]:
@@ -147,15 +190,20 @@ class DeliveryOrder:
             heappop(line.by_turn)
         return True
 
-    def _holds_up(self, line: _Line, slot: Slot, record: Record, now: float) -> bool:
+    def _is_lacking(self, slot: Slot, record: Record, now: float) -> bool:
+        """Return whether a version belongs into its slot, and is not there yet."""
         query = self._query
         if self._folder.slot_of(record.key) != slot or self._folder.has(slot, record.root.hex()):
             return False
         if record not in query.delivery_candidates(slot, self._folder.entry(slot), now, all_here=True):
             return False
-        is_here = query.is_readable_here(record)
-        if not is_here and not query.wants_now_or_later(record):
+        return query.is_readable_here(record) or query.wants_now_or_later(record)
+
+    def _holds_up(self, line: _Line, slot: Slot, record: Record, now: float) -> bool:
+        if not self._is_lacking(slot, record, now):
             return False
+        query = self._query
+        is_here = query.is_readable_here(record)
         if is_here or (query.our_verdict(record) and query.winning_version([record]) == record):
             line.stuck_since = math.inf
             return True
@@ -163,4 +211,5 @@ class DeliveryOrder:
         if now < line.stuck_since + _STUCK_SECONDS:
             return True
         self._folder.notes[slot.path] = "cannot be fetched, so later files are delivered without it"
+        line.skip(slot, record)
         return False

@@ -148,6 +148,32 @@ async def test_lost_part_holds_up_later_files_only_for_a_while_and_a_log_not_at_
     assert "part cannot be fetched" in problems(b)["delivery_incomplete"]
 
 
+@on(a={"share": [DATA]}, holder={"deliver": [DATA]}, b={"deliver": [DATA]})
+async def test_marker_waits_for_a_lost_part_of_its_folder_while_other_files_go_on(start, a, holder, b):
+    await begin(a)
+    await b.stop()
+    for name, size in {
+        "out/day=1/part": 1000,
+        "out/_SUCCESS": 0,
+        "next/part": 10,
+        "next/_SUCCESS": 0,
+    }.items():
+        finish(a, name, size)
+    await trio.sleep(30)
+    await a.stop()
+    await holder.stop()
+    (holder.data / "replicas/dataset/a/out/day=1/part").unlink()
+    (holder.work / "dataset/out/day=1/part").unlink()
+    await start(holder)
+    await start(b)
+    await trio.sleep(300)
+    assert shown(b, "dataset").keys() == {"next/part", "next/_SUCCESS"}
+    assert any("_SUCCESS waits for out/day=1/part" in found["text"] for found in b.peer.status()["problems"])
+    await start(a)
+    await trio.sleep(120)
+    assert shown(b, "dataset") == shown(a, "dataset")
+
+
 @on(a={"share": [DATA]}, b={"deliver": [DATA]})
 async def test_lone_reader_that_starts_from_the_bucket_waits_for_no_member(start, a, b):
     await add_bucket(start, b)
