@@ -20,13 +20,13 @@ UNHEALTHY: Final = "unhealthy"
 # The remedy of `cluster_too_small` begins so while `copies` has its default. `status` omits the note then.
 USUAL_IN_A_SMALL_CLUSTER: Final = "that is usual with few machines"
 
-# Code -> severity. Causes come before their symptoms, because the first problem is the peer's summary.
-# Codes are released: add one, with its row in docs/reference/problem-codes.md, but never rename one.
 # A token has only the first machine's address, but any member admits its holder.
 THROUGH_ANOTHER_MEMBER: Final = (
     "if another member runs, start this peer with RINGGOSSIP_SEEDS=ITS_HOST:7946 in front of the same command"
 )
 
+# Code -> severity. Causes come before their symptoms, because the first problem is the peer's summary.
+# Codes are released: add one, with its row in docs/reference/problem-codes.md, but never rename one.
 CODES: Final = {
     "stopped": FATAL,
     "node_lost": FATAL,
