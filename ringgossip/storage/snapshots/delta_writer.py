@@ -217,13 +217,15 @@ class DeltaWriter:
         """Hash these chunks, and write those that the target lacks."""
         total = sum(map(len, spans))
         per_check = max(1, _CHECK_BYTES // self._chunk_size)
-        for done, (index, chunk) in enumerate(self._read_chunks(state, spans), 1):
+        is_new_copy = not (self._base or self._there or self._overlay) and self.room is None
+        chunks = self._read_chunks(state, spans, copy_to=target if is_new_copy else None)
+        for done, (index, chunk) in enumerate(chunks, 1):
             slot = _slot(index)
             hash_ = hash_bytes(chunk)
             self.hashes[slot] = hash_
             if hash_ != (self.before or self._base)[slot]:
                 self._damage.inspect(state, chunk, index * self._chunk_size)
-            if self._stores(index, hash_):
+            if not is_new_copy and self._stores(index, hash_):
                 if self._overlay or self.room is not None:
                     self.stored.add(index)
                 if self._is_full():
@@ -234,8 +236,13 @@ class DeltaWriter:
             if done % per_check == 0 or done == total:
                 check(done, total)
 
-    def _read_chunks(self, state: CommittedState, spans: list[range]) -> Iterator[tuple[int, memoryview]]:
-        """Yield each chunk's index and bytes, which are valid until the next."""
+    def _read_chunks(
+        self, state: CommittedState, spans: list[range], copy_to: AnyFile | None = None
+    ) -> Iterator[tuple[int, memoryview]]:
+        """Yield each chunk's index and bytes, which are valid until the next.
+
+        `copy_to` gets all of them. A few large writes take less time than one for each chunk.
+        """
         chunk_size = self._chunk_size
         per_step = max(1, _STEP_BYTES // chunk_size)
         buffer = memoryview(bytearray(per_step * chunk_size))
@@ -244,6 +251,8 @@ class DeltaWriter:
                 end = min(first + per_step, span.stop)
                 view = buffer[: min(end * chunk_size, self.size) - first * chunk_size]
                 state.read_into(view, first * chunk_size)
+                if copy_to is not None:
+                    write_at(copy_to, view, first * chunk_size)
                 for index in range(first, end):
                     yield index, view[(index - first) * chunk_size :][:chunk_size]
 
