@@ -712,20 +712,20 @@ class Authorship:
         return self.publish(draft, now) if is_later and is_older(ours, theirs) else []
 
     def exchange_completed(self, now: float) -> Out:
-        """Release held publications: after one catalog exchange we have seen our own history."""
-        return self._release(now)
+        """Release held publications: after one catalog exchange we have seen our own history.
 
-    def bucket_progressed(self, now: float) -> Out:
-        """Release the publications whose names the first read of the bucket has covered, or given up on."""
-        drafts, self._unread = self._unread, []
-        return [effect for draft in drafts for effect in self.publish(draft, now)]
-
-    def _release(self, now: float) -> Out:
+        `wake` also calls this, once the wait for that exchange has timed out.
+        """
         self.is_past_first_exchange = True
         out: Out = []
         while self._held_back:
             out += self.publish(self._held_back.popleft(), now)
         return out
+
+    def bucket_progressed(self, now: float) -> Out:
+        """Release the publications whose names the first read of the bucket has covered, or given up on."""
+        drafts, self._unread = self._unread, []
+        return [effect for draft in drafts for effect in self.publish(draft, now)]
 
     def _is_waiting(self) -> bool:
         return not self.ready or bool(self._held_back)
@@ -737,7 +737,7 @@ class Authorship:
         if len(self._membership.alive()) > 1:
             self._alone_since = now
         if now >= self._alone_since + ALONE or now >= self._started + UNHEARD:
-            return self._release(now)
+            return self.exchange_completed(now)
         return []
 
     def next_wakeup(self) -> float:

@@ -136,7 +136,7 @@ class RequestScheduler:
             self.give_back(source, pending)
 
     def limit(self, key: ArtifactKey, bucket: TokenBucket | None) -> None:
-        """Limit this artifact's download rate with `bucket`; None removes the limit."""
+        """Limit this artifact's download rate with `bucket` until it completes; None removes the limit."""
         self._limits.pop(key, None)
         if bucket is not None:
             self._limits[key] = bucket

@@ -33,7 +33,6 @@ from ringgossip.protocol.download.sources import HolderSearch
 from ringgossip.protocol.download.turns import CheckpointTurns
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
-from ringgossip.protocol.links.rate_limits import TokenBucket
 from ringgossip.protocol.policy.download_order import SMALL_BYTES, SizeClass
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
@@ -310,21 +309,14 @@ class Transfer:
             return []  # Let the download finish; the store keeps the older version as `<name>@<sequence>`.
         return self._lifecycle.drop(pull, keep=False, now=now)
 
-    def retry(self, now: float, key: ArtifactKey | None = None) -> Out:
-        """Retry at once the versions that failed on the local disk: all, or that of one artifact."""
-        for record in self.backlog.backoff.take(key=key):
+    def retry(self, now: float, key: ArtifactKey | None = None, fitting: int | None = None) -> Out:
+        """Retry at once the versions that failed on the local disk: all, or that of one artifact.
+
+        With `fitting`, retry only those that fit into this many bytes of newly free disk space.
+        """
+        for record in self.backlog.backoff.take(fitting=fitting, key=key):
             self.backlog.enqueue(record, now)
         return self._lifecycle.advance(now)
-
-    def room_made(self, freed: int, now: float) -> Out:
-        """Retry at once the failed versions that fit into `freed` bytes of newly free disk space."""
-        for record in self.backlog.backoff.take(fitting=freed):
-            self.backlog.enqueue(record, now)
-        return self._lifecycle.advance(now)
-
-    def limit(self, key: ArtifactKey, bucket: TokenBucket | None) -> None:
-        """Limit this artifact's download rate until it completes; None removes the limit."""
-        self.scheduler.limit(key, bucket)
 
     def set_limits(self, total: float | None, now: float) -> Out:
         """Set the total receive rate limit, and reload the per-peer limits from the rules."""

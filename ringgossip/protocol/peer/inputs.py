@@ -272,7 +272,7 @@ class PeerCore:
         if new_disk is not None and old_disk is not None:
             freed_bytes = new_disk.free - old_disk.free
             if freed_bytes > 0:
-                out += m.transfer.room_made(freed_bytes, now)
+                out += m.transfer.retry(now, fitting=freed_bytes)
         out += on_members.advertise_if_changed(m, old_metadata, now)
         return finish(m, out, now)
 

@@ -257,6 +257,7 @@ class Queries(MemberQueries):
         self.seconds_until_may_receive = m.transfer.scheduler.may_receive
         self.seconds_until_may_send = m.serving.may_send
         self.budget_spent_until = m.serving.account.spent_until
+        self.can_use_relay = m.is_alive  # see `wire/messages.py`
         self.breaker_views = views.breaker_views
         self.dial_back_reply = m.reachability.dial_back_reply
 
@@ -586,10 +587,6 @@ class Queries(MemberQueries):
         if member is None:
             return 1
         return max_streams(member.facts.abilities)
-
-    def can_use_relay(self, peer: PeerId) -> bool:
-        """Return whether a member is alive, and so can use relays (see `wire/messages.py`)."""
-        return self._m.is_alive(peer)
 
     def is_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and acts as a relay for others."""

@@ -76,8 +76,3 @@ def is_rank_of_update(rank: int) -> bool:
 def is_rank_of_backup(rank: int) -> bool:
     """Return whether `rank_of` gave this rank to a backup copy."""
     return rank >= _BACKUP_STEP
-
-
-def share_of(priority: str) -> float:
-    """Return a priority's relative share of the uplink."""
-    return SHARES[priority]

@@ -180,7 +180,7 @@ class Fetching:
             return "disk", []
         self._demand.request(record.key, record.sequence, PRIORITIES[priority])
         out = [] if stays_backup else self._flags.mark_requested(record, PRIORITIES[priority])
-        self._transfer.limit(record.key, limit)
+        self._transfer.scheduler.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
 
     def fetch_whole(

@@ -780,15 +780,11 @@ class Serving:
 
     def set_limits(self, total: float | None, budget: Budget, now: float) -> Out:
         """Set the total send rate limit and the budget, and reload the per-peer limits."""
-        self.set_send_rate(total, now)
+        self._bucket.set_rate(total, now, _BURST_SECONDS)
         out = self.account.change(budget)
         for requester in self._requesters.values():
             requester.bucket.set_rate(self._limit_of(requester.peer), now)
         return out + self._grant(now)
-
-    def set_send_rate(self, rate: float | None, now: float) -> None:
-        """Set the total send rate limit."""
-        self._bucket.set_rate(rate, now, _BURST_SECONDS)
 
     def limits_changed(self, peer: PeerId, now: float) -> None:
         """Reload a peer's rate limit, since its node metadata may name another provider."""

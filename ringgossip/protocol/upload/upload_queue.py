@@ -33,7 +33,7 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, RandomSource
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.policy.download_order import share_of
+from ringgossip.protocol.policy.download_order import SHARES
 from ringgossip.protocol.upload.compression import SendRate
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
 from ringgossip.protocol.upload.link_speed import LinkSpeed
@@ -90,7 +90,7 @@ class QueuedChunk:
     @property
     def priority_weight(self) -> float:
         """The weight of its request's priority in fair queueing."""
-        return share_of(PRIORITIES[self.priority])
+        return SHARES[PRIORITIES[self.priority]]
 
 
 def order_of(wanted: QueuedChunk) -> int:

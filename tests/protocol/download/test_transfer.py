@@ -182,7 +182,7 @@ def test_lost_chunk_is_refunded_to_the_artifact_limit() -> None:
     record = puller.origin.record(FORTY)
     puller.manifests[record.root] = FORTY
     puller.link(A, B)
-    puller.transfer.limit(record.key, TokenBucket(65536.0, 0.0, 0.0))
+    puller.transfer.scheduler.limit(record.key, TokenBucket(65536.0, 0.0, 0.0))
     puller.want(record, A, B)
     ((holder, request, index),) = puller.asked()
     puller.hear(holder, NoChunks(request, record.root, (index,), "lost"))
@@ -428,7 +428,7 @@ def test_cancelled_reply_in_flight_counts_against_the_artifact_limit() -> None:
     puller.manifests[record.root] = manifest_of(1)
     puller.link(A, B)
     own = TokenBucket(65536.0, 0.0, 4.0)
-    puller.transfer.limit(record.key, own)
+    puller.transfer.scheduler.limit(record.key, own)
     puller.want(record, A, B)
     while len(puller.asked()) < 2:
         puller.wake(puller.now + 0.1)
@@ -601,9 +601,9 @@ def test_parked_download_retries_when_enough_space_is_freed() -> None:
     puller.want(puller.origin.record(FORTY), A)
     puller.refusal = None
     puller.link(A)
-    puller.see(puller.transfer.room_made(40 * 65536 - 1, puller.now))
+    puller.see(puller.transfer.retry(puller.now, fitting=40 * 65536 - 1))
     assert not puller.transfer.pulls()
-    puller.see(puller.transfer.room_made(40 * 65536, puller.now))
+    puller.see(puller.transfer.retry(puller.now, fitting=40 * 65536))
     assert puller.transfer.pulls()
 
 

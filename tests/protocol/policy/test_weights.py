@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.protocol.policy.download_order import SHARES, share_of
+from ringgossip.protocol.policy.download_order import SHARES
 from ringgossip.protocol.policy.weights import (
     age_factor,
     drain_urgency,
@@ -74,7 +74,7 @@ def test_weight_string_lists_its_factors() -> None:
 
 def test_priority_shares() -> None:
     assert tuple(SHARES) == PRIORITIES
-    assert [share_of(word) for word in PRIORITIES] == [0.25, 0.5, 1, 1.5, 2]
+    assert [SHARES[word] for word in PRIORITIES] == [0.25, 0.5, 1, 1.5, 2]
 
 
 def test_the_most_endangered_comes_first() -> None:

@@ -242,7 +242,7 @@ def test_receive_limit_counts_compressed_bytes() -> None:
     puller = pulling()
     have_manifest(puller)
     bucket = TokenBucket(100_000.0, 0.0)
-    puller.transfer.limit(RECORD.key, bucket)
+    puller.transfer.scheduler.limit(RECORD.key, bucket)
     puller.want(RECORD, A)
     before = bucket._level
     for _, request, index in puller.asked():

@@ -9,7 +9,7 @@ from ringgossip.content.record import Record
 from ringgossip.events import BudgetSpent
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import LINK, BudgetUsed, Emit, LinkId, PersistSpent, Send, SendChunk
-from ringgossip.protocol.policy.download_order import share_of
+from ringgossip.protocol.policy.download_order import SHARES
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.serving import Out, Serving
@@ -84,7 +84,7 @@ def test_priorities_divide_saturated_uplink_by_their_shares(words: tuple[str, st
     uplink = Uplink(serving(), {A: (GAMES, words[0]), B: (GAMES, words[1])})
     uplink.run(60.0)
     ratio = uplink.given[B] / uplink.given[A]
-    assert ratio == pytest.approx(share_of(words[1]) / share_of(words[0]), rel=0.05)
+    assert ratio == pytest.approx(SHARES[words[1]] / SHARES[words[0]], rel=0.05)
 
 
 def test_bytes_are_proportional_to_weight() -> None:

@@ -302,7 +302,7 @@ class BackupCopies:
         candidates = [
             record
             for record in self._context.inventory.versions()
-            if self._guard.is_held_for_others(record) and self._is_removable_alone(record)
+            if self._guard.causes.is_held_for_others(record) and self._is_removable_alone(record)
         ]
         has_ended = self._context.catalog.is_unlisted
         return sorted(candidates, key=lambda record: (has_ended(record.key), record.size), reverse=True)

@@ -131,10 +131,6 @@ class Guard:
         """Return whether a superseded version may be dropped: no claim keeps it any more."""
         return not self.obstacle(RemoveCopy(record, Cause.SUPERSEDED, "it is superseded"), now)
 
-    def is_held_for_others(self, record: Record) -> bool:
-        """Return whether no user or rule here wants a copy, as the causes `SURPLUS` and `NO_ROOM` require."""
-        return self.causes.is_held_for_others(record)
-
     # --- files that change in place ---------------------------------------------------------------
 
     def may_be_overlay(self, record: Record, uploads: bool, now: float) -> bool:
