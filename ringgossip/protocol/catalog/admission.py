@@ -7,18 +7,14 @@ catalog then accepts or refuses each one, based only on the record itself.
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from ringgossip.content.catalog import Catalog, Outcome
 from ringgossip.content.record import Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import OriginEquivocated
 from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import Emit, LimitHit, NeedCertificate, Out, VerifyRecords
-
-if TYPE_CHECKING:
-    from ringgossip.identity.certificate import NodeCertificate
-
 
 _MAX_AWAITING = 4_096  # records waiting for a certificate; at most 4 MB
 _MAX_CHECKING = 20_000  # records being verified by workers
@@ -145,7 +141,7 @@ class Admission:
             out.append(VerifyRecords(self._batch, tuple(jobs)))
         return out
 
-    def certificate_arrived(self, certificate: "NodeCertificate") -> Out:
+    def certificate_arrived(self, certificate: NodeCertificate) -> Out:
         """Start verifying the records that were waiting for this certificate."""
         waiting = self._awaiting.pop(certificate.peer_id, {})
         self._awaiting_count -= len(waiting)

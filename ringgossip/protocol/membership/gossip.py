@@ -185,11 +185,6 @@ class Broadcaster:
         return bool(self._updates.waiting or self.metas.waiting)
 
     @property
-    def unsent(self) -> int:
-        """The number of metadata broadcasts that have never been sent."""
-        return self.metas.unsent
-
-    @property
     def _limit(self) -> int:
         """The transmit limit per broadcast. Source: SWIM section 4.1, memberlist's RetransmitMult."""
         members = self._member_table.live
@@ -300,7 +295,7 @@ class Gossiper:
         return out
 
     def _is_mass_join(self) -> bool:
-        return self._settings.forward and self._broadcaster.unsent >= _MASS_JOIN
+        return self._settings.forward and self._broadcaster.metas.unsent >= _MASS_JOIN
 
     def _pause(self) -> float:
         return self._settings.interval * (_MASS_JOIN_PAUSE if self._is_mass_join() else 1.0)

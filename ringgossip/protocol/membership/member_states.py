@@ -1,6 +1,6 @@
 """Track the state of every other member, and act on state changes.
 
-Every change goes through `_believe`, which updates the member table, starts and cancels suspicions, queues
+Every change goes through `believe`, which updates the member table, starts and cancels suspicions, queues
 the broadcast, and notifies the application and the other state machines.
 """
 
@@ -134,15 +134,14 @@ class MemberStates:
         if boot != entry.meta.boot:
             return []
         if entry.is_overridden_by(boot, incarnation, state):
-            return self._believe(entry_of(entry.meta, incarnation, state), now, accuser)
+            return self.believe(entry_of(entry.meta, incarnation, state), now, accuser)
         if state == SUSPECT and entry.state == SUSPECT and incarnation == entry.incarnation:
             return self._confirm(entry, accuser, now)
         return []
 
     def suspect(self, entry: MemberEntry, now: float) -> Out:
         """Suspect a member that failed our own probe."""
-        incarnation = entry.incarnation
-        return self.hear(entry, (entry.meta.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
+        return self.hear(entry, (entry.meta.boot, entry.incarnation, SUSPECT), self._broadcaster.tag, now)
 
     def _confirm(self, entry: MemberEntry, accuser: bytes, now: float) -> Out:
         key = entry.meta.key
@@ -159,7 +158,7 @@ class MemberStates:
         entry = self._member_table.by_key.get(key)
         if entry is None or entry.state != SUSPECT:
             return []
-        return self._believe(entry_of(entry.meta, entry.incarnation, DEAD), now, self._broadcaster.tag)
+        return self.believe(entry_of(entry.meta, entry.incarnation, DEAD), now, self._broadcaster.tag)
 
     def suspected_since(self, key: bytes) -> float:
         """Return when we started to suspect a member, or `NEVER` if it is not a suspect."""
@@ -174,7 +173,8 @@ class MemberStates:
             suspicion.postpone(max(after, now + self._settings.probe_interval - suspicion.deadline))
             self._set_deadline(key, suspicion.deadline, -NEVER)
 
-    def _believe(self, new: MemberEntry, now: float, accuser: bytes = NOBODY, spread: bool = True) -> Out:
+    def believe(self, new: MemberEntry, now: float, accuser: bytes = NOBODY, spread: bool = True) -> Out:
+        """Store a member's new state; return the events and notices that follow from it."""
         meta = new.meta
         key = meta.key
         if key in self._superseded and new.state != LEFT:
@@ -204,10 +204,6 @@ class MemberStates:
         if old is not None and old.meta is not meta and old.meta.facts != meta.facts:
             out.append(MetadataChanged(meta.peer))
         return out
-
-    def conclude(self, new: MemberEntry, now: float) -> Out:
-        """Apply a state that every member derives on its own, such as after certificate expiry."""
-        return self._believe(new, now)
 
     def _start_suspicion(self, entry: MemberEntry, accuser: bytes, now: float) -> None:
         members = self._member_table.live
@@ -283,7 +279,7 @@ class MemberStates:
         state = known.state if known is not None and known.meta.boot == meta.boot else None
         if state is None or state >= DEAD:
             self._routes.introduced(meta.key, origin.peer[:8])
-        out += self._believe(new, now, spread=origin.spread and new.state != state)
+        out += self.believe(new, now, spread=origin.spread and new.state != state)
         if origin.spread:
             self._broadcaster.introduce(meta, b"" if known is not None else certificate.der)
             self.dirty = True
@@ -310,7 +306,7 @@ class MemberStates:
         if known is not None and known.meta.boot == meta.boot and known.meta.nonce == meta.nonce:
             return entry_of(meta, known.incarnation, known.state)  # The same process changed its facts.
         if stated is not None:
-            boot, incarnation, state = stated[:3]
+            boot, incarnation, state = stated
             if boot == meta.boot:
                 return entry_of(meta, incarnation, state)
         return entry_of(meta, 0, ALIVE)
@@ -337,7 +333,7 @@ class MemberStates:
                 ),
             ]
         self._superseded[other_key] = certificate.generation
-        return self._believe(entry_of(other.meta, other.incarnation, LEFT), now, spread=False)
+        return self.believe(entry_of(other.meta, other.incarnation, LEFT), now, spread=False)
 
     def _generation(self, peer: PeerId) -> int:
         if peer[:8] == self._member_table.me:
@@ -454,11 +450,6 @@ class Expiry:
         self._routes = routes
         self._states = states
 
-    def clock_read(self, wall: int, now: float) -> Out:
-        """Record the wall-clock time, in Unix seconds, and recheck all certificates."""
-        self._states.wall = wall
-        return self.recheck(now)
-
     def recheck(self, now: float) -> Out:
         """Recheck every member's certificate, and mute or unmute the member accordingly."""
         member_table, wall = self._member_table, self._states.wall
@@ -479,8 +470,8 @@ class Expiry:
             is_revoked = ended is not None and (fresh or entry.meta.is_too_old)
             if ended is not None:
                 self._states.refused.pop(key, None)
-            if (agreed or is_revoked) and entry.state < DEAD:
-                out += self._states.conclude(entry_of(entry.meta, entry.incarnation, LEFT), now)
+            if (agreed or is_revoked) and entry.state < DEAD:  # Every member derives this on its own.
+                out += self._states.believe(entry_of(entry.meta, entry.incarnation, LEFT), now)
         return out
 
     def _mute(self, entry: MemberEntry, ended: NodeCertificate | None) -> Out:

@@ -15,11 +15,11 @@ Source: SWIM (Das et al. 2002); Lifeguard (Dadgar et al. 2018).
 """
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import DatagramsBlocked
 from ringgossip.identity import Address, PeerId
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import (
     DATAGRAM,
@@ -71,9 +71,6 @@ from ringgossip.wire.messages import (
     PingRequest,
 )
 
-if TYPE_CHECKING:
-    from ringgossip.identity.certificate import NodeCertificate
-
 __all__ = ["Member", "Membership"]
 
 
@@ -95,9 +92,9 @@ class Membership:
         settings: MembershipSettings,
         gossip: GossipSettings,
         rng: RandomSource,
-        certificates: "Callable[[PeerId], NodeCertificate | None]",
-        ended: "Callable[[NodeCertificate], NodeCertificate | None]" = lambda certificate: None,
-        extended: "Callable[[NodeCertificate], NodeCertificate]" = lambda certificate: certificate,
+        certificates: Callable[[PeerId], NodeCertificate | None],
+        ended: Callable[[NodeCertificate], NodeCertificate | None] = lambda certificate: None,
+        extended: Callable[[NodeCertificate], NodeCertificate] = lambda certificate: certificate,
         catalog_root: Callable[[], bytes] = lambda: NO_ROOT,
         choose: Choose | None = None,
     ) -> None:
@@ -203,11 +200,6 @@ class Membership:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    @property
-    def health(self) -> int:
-        """Lifeguard's local health score; 0 is healthy."""
-        return self._health.score
-
     def name_of(self, peer: PeerId) -> str:
         """Return a peer's name, or a prefix of its id if the name is unknown."""
         entry = self._entry(peer)
@@ -219,7 +211,7 @@ class Membership:
     @property
     def own_meta(self) -> bytes:
         """Our packed metadata, as sent in a hello."""
-        return self._table[self._member_table.me].meta.packed
+        return self._table[self._key].meta.packed
 
     @property
     def state_digest(self) -> bytes:
@@ -293,7 +285,7 @@ class Membership:
         """Return when this node learned that a member had died or left; `NEVER` for a living one."""
         return self._member_table.fallen.get(peer[:8], NEVER)
 
-    def token_nodes(self) -> "list[tuple[NodeCertificate, float]]":
+    def token_nodes(self) -> list[tuple[NodeCertificate, float]]:
         """Return each token node that has neither left nor been revoked, and when it died (or `NEVER`)."""
         return [
             (certificate, self._member_table.fallen.get(key, NEVER))
@@ -374,7 +366,8 @@ class Membership:
 
     def clock_read(self, wall: int, now: float) -> Out:
         """Check certificates for expiry; `wall` is the current time in Unix seconds."""
-        return self._finish(self._expiry.clock_read(wall, now), now)
+        self._states.wall = wall
+        return self._finish(self._expiry.recheck(now), now)
 
     def credentials_changed(self, now: float) -> Out:
         """Recheck certificates after a revocation or an extension, and mute or unmute members."""
@@ -483,7 +476,7 @@ class Membership:
             return []
         return self._states.refused_is_running(entry, now)
 
-    def certificate_arrived(self, certificate: "NodeCertificate", now: float) -> Out:
+    def certificate_arrived(self, certificate: NodeCertificate, now: float) -> Out:
         """Handle a verified certificate, which pending metadata may be waiting for."""
         return self._finish(self._states.certificate_arrived(certificate, now), now)
 

@@ -201,8 +201,7 @@ class PushPull:
         out: Out = []
         wanted: list[bytes] = []
         strangers: list[bytes] = []
-        for update in read_updates(packed):
-            key, boot, incarnation, state, accuser = update
+        for key, boot, incarnation, state, accuser in read_updates(packed):
             entry = self._table.get(key)
             if entry is None:
                 if state < DEAD:
@@ -213,8 +212,8 @@ class PushPull:
                 self._broadcaster.beginning_known(key)
             else:
                 if state == DEAD and self._doubts(entry, now):
-                    update = (key, boot, incarnation, SUSPECT, accuser)
-                out += self._apply_update(entry, update, accuser, sender, source, now)
+                    state = SUSPECT
+                out += self._apply_update(entry, (boot, incarnation, state), accuser, sender, source, now)
         if wanted or strangers:
             out += self.want(wanted, strangers, sender, source, now)
         return out
@@ -230,27 +229,32 @@ class PushPull:
     def _hear_states(self, updates: Iterable[Update], sender: PeerId, source: Source, now: float) -> Out:
         """Apply the entries of a peer's member list."""
         out: Out = []
-        for key, boot, incarnation, state, tail in updates:
+        for key, boot, incarnation, state, _ in updates:
             entry = self._table.get(key)
             if entry is not None:
                 if state == DEAD and entry.state < DEAD:
                     state = SUSPECT
-                update = (key, boot, incarnation, state, tail)
-                out += self._apply_update(entry, update, sender[:4], sender, source, now)
+                out += self._apply_update(entry, (boot, incarnation, state), sender[:4], sender, source, now)
         return out
 
     def _apply_update(
-        self, entry: MemberEntry, update: Update, accuser: bytes, sender: PeerId, source: Source, now: float
+        self,
+        entry: MemberEntry,
+        stated: Statement,
+        accuser: bytes,
+        sender: PeerId,
+        source: Source,
+        now: float,
     ) -> Out:
-        key, boot, incarnation, state, _ = update
-        if key == self._member_table.me:
+        boot, incarnation, state = stated
+        if entry.meta.key == self._member_table.me:
             refuted = self._local_node.hear(boot, incarnation, state, now)
             me = self._broadcaster.me
             if refuted or (state in (SUSPECT, DEAD) and boot == me.meta.boot and me.state == ALIVE):
                 # Reply to the accuser directly, even if we refuted before: it may have missed that.
                 return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
-        out = self._states.hear(entry, (boot, incarnation, state), accuser, now)
+        out = self._states.hear(entry, stated, accuser, now)
         return out + self.echo(entry)
 
     def echo(self, before: MemberEntry) -> Out:
@@ -387,15 +391,13 @@ class PushPull:
         difference = compare(message, self._member_table)
         out = self._hear_states(difference.heard, sender, source, now)
         better = difference.better
-        crowded = self._broadcaster.unsent >= _STARTER_ENTRIES
+        crowded = self._broadcaster.metas.unsent >= _STARTER_ENTRIES
         if isinstance(source, Address) and crowded and len(better) > _STARTER_ENTRIES:
             # Send only enough to get started. The link being opened delivers the rest at a third of the cost.
             first = next((at for at, (mine, *_) in enumerate(better) if mine.meta.key > sender[:8]), 0)
             better = (better[first:] + better[:first])[:_STARTER_ENTRIES]
         out += self._send_metas(better, sender, source)
-        if difference.wanted or difference.strangers:
-            out += self.want(difference.wanted, difference.strangers, sender, source, now)
-        return out
+        return out + self.want(difference.wanted, difference.strangers, sender, source, now)
 
     def agree(self, key: bytes) -> None:
         """Handle a matching digest, which shows that this member already has our queued metadata."""

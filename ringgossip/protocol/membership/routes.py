@@ -136,14 +136,12 @@ class Routes:
         first = bool(known) and (known[0] is source or known[0] == source)
         if route is None and first:
             return False
-        back = route is not None and route.indirect
-        if route is not None:
-            route.missed, route.blocked, route.indirect = 0, False, False
-            route.learned = None if first else source
-            if first and not route.is_reported:
-                del self._ways[key]
-        elif not first:
-            self._route(key).learned = source
+        route = self._route(key)
+        back = route.indirect
+        route.missed, route.blocked, route.indirect = 0, False, False
+        route.learned = None if first else source
+        if first and not route.is_reported:
+            del self._ways[key]
         return back
 
     def answered_on_link(self, entry: MemberEntry, now: float) -> bool:

@@ -145,7 +145,7 @@ def test_direct_or_indirect_ack_prevents_suspicion(how: str) -> None:
         lab.hear(IndirectAck(ping.message.number, pulse_of(target)), other, at + 0.7)
     lab.run(at + 1.01)
     assert lab.state(target.name) == "alive"
-    assert lab.machine.health == 0
+    assert lab.machine._health.score == 0
 
 
 def test_indirect_prober_nacks_at_80_percent_of_the_timeout() -> None:
@@ -163,7 +163,7 @@ def test_missing_nacks_lower_our_own_health_and_slow_us_down() -> None:
     lab = Lab("bob", "carol", "dave", "erin", settings=QUIET)
     at, _ = first_ping(lab)
     lab.run(at + 1.01)
-    assert lab.machine.health == 3
+    assert lab.machine._health.score == 3
     pings = [when for when, e in lab.run(at + 12) if isinstance(e, Send) and isinstance(e.message, Ping)]
     gaps = [later - earlier for earlier, later in itertools.pairwise(pings) if later - earlier > 0.01]
     assert max(gaps) >= 2.0
@@ -177,7 +177,7 @@ def test_nacks_preserve_local_health() -> None:
             helper = next(meta for meta in lab.metas.values() if meta.facts.addresses[0] == effect.to)
             lab.hear(Nack(ping.message.number), helper, at + 0.9)
     lab.run(at + 1.01)
-    assert lab.machine.health == 0
+    assert lab.machine._health.score == 0
 
 
 def test_local_stall_causes_no_suspicion() -> None:
@@ -313,10 +313,10 @@ def test_suspicion_is_refuted_to_the_sender_immediately() -> None:
     out = lab.gossip(update_of(lab.meta, 0, SUSPECT), now=1.0)
     [answer] = messages(out, Gossip)
     assert read_updates(answer.updates)[0][:4] == (lab.meta.key, 1000, 1, ALIVE)
-    assert lab.machine.health == 1
+    assert lab.machine._health.score == 1
     [again] = messages(lab.gossip(update_of(lab.meta, 0, DEAD), now=1.1), Gossip)
     assert again == answer
-    assert lab.machine.health == 1
+    assert lab.machine._health.score == 1
 
 
 def test_incarnation_overflow_increments_boot_number() -> None:
