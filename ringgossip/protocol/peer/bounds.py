@@ -215,20 +215,16 @@ def find_tables(root: object) -> list[str]:
 
 
 _SAMPLED_ENTRIES = 100  # per table; a leak is assumed to affect all entries alike
-# Caches the result of `_attributes_to_measure`.
-_attributes_by_type: dict[type, tuple[str, ...] | None] = dict.fromkeys(_CONTAINERS)
 
 
+@cache
 def _attributes_to_measure(kind: type) -> tuple[str, ...] | None:
     """Return the attributes of a type that may hold growing tables; None if it is itself a table."""
     if issubclass(kind, _CONTAINERS):
         return None
     if not kind.__module__.startswith("ringgossip.") or _is_immutable(kind):
         return ()
-    slots: list[str] = []
-    for base in kind.__mro__:
-        slots.extend(base.__dict__.get("__slots__", ()))
-    return tuple(sorted(slots))
+    return _slots_of(kind)  # type: ignore[arg-type]  # a type has a hash
 
 
 def _is_immutable(kind: type) -> bool:
@@ -242,10 +238,7 @@ def _measure_nested(table: Any, path: str, largest: dict[str, int]) -> None:
     """Record in `largest`, by path, the largest size of the tables nested in a table's entries."""
     entries: Iterable[Any] = table.values() if isinstance(table, dict) else table
     for entry in islice(entries, _SAMPLED_ENTRIES):
-        kind = type(entry)
-        if kind not in _attributes_by_type:
-            _attributes_by_type[kind] = _attributes_to_measure(kind)
-        attributes = _attributes_by_type[kind]
+        attributes = _attributes_to_measure(type(entry))  # type: ignore[arg-type]  # a type has a hash
         if attributes is None:  # The entry is itself a table.
             nested_path = f"{path}[]"
             largest[nested_path] = max(largest.get(nested_path, 0), len(entry))

@@ -477,7 +477,7 @@ class Machines:
 
         self.remembered = RememberedMembers(
             membership=self.membership,
-            is_revoked=self._is_revoked,
+            is_revoked=lambda peer: self.revocation_of(peer) is not None,
             wall=self.clock.wall,
             flags=restored.flags,
             now=self.started_at,
@@ -798,9 +798,12 @@ class Machines:
             return None
         return certificate
 
-    def _is_revoked(self, peer: PeerId) -> bool:
+    def revocation_of(self, peer: PeerId) -> NodeCertificate | None:
+        """Return the proof that a peer's certificate is revoked; None if we have none."""
         certificate = self.catalog.certificate(peer)
-        return certificate is not None and self.catalog.revocation(certificate) is not None
+        if certificate is None:
+            return None
+        return self.catalog.revocation(certificate)
 
     def _reader_on_link(self, peer: PeerId) -> Reader | None:
         """Return what a linked peer may read: nothing, should its certificate be unknown."""

@@ -73,7 +73,7 @@ def store_certificate(m: Machines, certificate: NodeCertificate, now: float) -> 
     if m.catalog.certificate(certificate.peer_id) is not None:
         return []
     if not m.token_admission.may_enter(certificate, now):
-        return report_token_full(m, certificate)
+        return report_token_full(certificate)
     old_retired_generation = m.catalog.retired(certificate.name)
     old_certificate = m.catalog.newest(certificate.name)
     m.catalog.add_certificate(certificate)
@@ -128,7 +128,7 @@ def on_extensions_received(
     return out
 
 
-def report_token_full(m: Machines, certificate: NodeCertificate) -> Out:
+def report_token_full(certificate: NodeCertificate) -> Out:
     """Report that the join token behind a certificate, if there is one, has reached its admission limit."""
     if certificate.grant is None:
         return []
@@ -143,20 +143,12 @@ def _is_revoked_but_in_use(m: Machines, certificate: NodeCertificate) -> bool:
     return m.membership.member(peer) is not None or m.dialing.linked(peer)
 
 
-def _revocation_of(m: Machines, peer: PeerId) -> NodeCertificate | None:
-    """Return the proof that a peer's certificate is revoked; None if we have none."""
-    certificate = m.catalog.certificate(peer)
-    if certificate is None:
-        return None
-    return m.catalog.revocation(certificate)
-
-
 def _on_revocation(m: Machines, now: float) -> Out:
     """Handle a revocation: send the revoked peers the proof, and close their links."""
     out = m.membership.credentials_changed(now)
     m.absent_holders.on_credentials_ended(now)
     for peer in m.dialing.peers():
-        proof = _revocation_of(m, peer)
+        proof = m.revocation_of(peer)
         if proof is not None:
             out.append(Send(peer, Certificates((proof.der,)), LINK))
             out += m.dialing.hang_up(peer, why_revoked(proof))
@@ -196,7 +188,7 @@ def _retirement_problem(m: Machines, proof: NodeCertificate) -> Problem:
 
 def why_invalid(m: Machines, peer: PeerId) -> str:
     """Describe why a former member's certificate is no longer accepted, for the log."""
-    proof = _revocation_of(m, peer)
+    proof = m.revocation_of(peer)
     if proof is not None:
         return why_revoked(proof)
     return f"the certificate of {m.membership.name_of(peer)!r} has expired (is a clock wrong?)"

@@ -48,7 +48,7 @@ def _admit(
     replaces_link = m.dialing.linked(peer)
     if not _has_room_for(m, peer, certificate, now):
         m.dialing.no_room(peer, now)
-        return [CloseLink(link, "too many links"), *on_certificates.report_token_full(m, certificate)]
+        return [CloseLink(link, "too many links"), *on_certificates.report_token_full(certificate)]
     out, in_use = m.dialing.link_opened(link, peer, dialled, now)
     if not in_use:
         # Do not redial a seed that turned out to be this node or an already linked peer.

@@ -140,8 +140,7 @@ def on_dial_requested(m: Machines, _: DialMe, sender: PeerId, source: Source, no
 
 def on_link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> Out:
     """Handle the end of our link to a peer. With `replaced`, a new link follows at once."""
-    out: Out = []
-    out += m.membership.link_broken(peer, now)
+    out = m.membership.link_broken(peer, now)
     out += m.serving.link_broken(peer, now)
     m.replica_map.on_link_broken(peer)
     m.relayed_receipts.on_link_broken(peer)

@@ -531,9 +531,8 @@ class Queries(MemberQueries):
         """Return the members from before our start of which we have heard nothing since."""
 
         def name_of(peer: PeerId) -> str:
-            certificate = self.certificate(peer)
-            is_member = certificate is not None and self._m.catalog.revocation(certificate) is None
-            return certificate.name if certificate is not None and is_member else ""
+            certificate = self._m.valid_certificate(peer)
+            return "" if certificate is None else certificate.name
 
         return self._m.remembered.unseen(name_of, now)
 

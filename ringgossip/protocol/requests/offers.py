@@ -9,6 +9,8 @@ as soon as there is a link. It is kept until the target gives any answer or has 
 offers that it accepts.
 """
 
+from itertools import batched
+
 from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
@@ -34,6 +36,12 @@ _MIN_RATE = 64 * 2**10
 _LIST_PAUSE = 0.5
 _IN_ONE_LIST = 1000
 IN_ONE_OFFER = 500
+
+
+def send_offers(peer: PeerId, entries: list[bytes], priority: int, rate: int) -> Out:
+    """Offer a peer the versions that a user has requested there."""
+    parts = batched(entries, IN_ONE_OFFER, strict=False)
+    return [Send(peer, Offer(b"".join(part), priority, True, rate), LINK) for part in parts]
 
 
 class PendingOffers:
@@ -321,9 +329,7 @@ class Offers:
             elif self._authorship.ready:
                 out += self._pending_offers.drop(name, key, sequence)  # it is no longer listed
         for priority, entries in offers.items():
-            for start in range(0, len(entries), IN_ONE_OFFER):
-                part = b"".join(entries[start : start + IN_ONE_OFFER])
-                out.append(Send(peer, Offer(part, priority, True, 0), LINK))
+            out += send_offers(peer, entries, priority, rate=0)
         return out
 
     def drop_pending_offer(self, peer: PeerId, entry: bytes) -> Out:
@@ -348,15 +354,9 @@ class Offers:
             for record in self._inventory.whole_versions()
             if message.kind in ("", record.kind)
         ]
-        return [
-            Send(
-                sender,
-                SyncDone(
-                    message.request,
-                    start + _IN_ONE_LIST >= len(entries),
-                    b"".join(entries[start : start + _IN_ONE_LIST]),
-                ),
-                LINK,
-            )
-            for start in range(0, max(1, len(entries)), _IN_ONE_LIST)
-        ]
+        out: Out = []
+        for start in range(0, max(1, len(entries)), _IN_ONE_LIST):
+            stop = start + _IN_ONE_LIST
+            page = SyncDone(message.request, stop >= len(entries), b"".join(entries[start:stop]))
+            out.append(Send(sender, page, LINK))
+        return out

@@ -44,8 +44,8 @@ from ringgossip.protocol.requests.answers import (
     SyncRequest,
     SyncRow,
 )
-from ringgossip.protocol.requests.offers import IN_ONE_OFFER, Fetching, PendingOffers
-from ringgossip.wire.messages import Offer, RecordsWanted, SyncDone, SyncWanted
+from ringgossip.protocol.requests.offers import Fetching, PendingOffers, send_offers
+from ringgossip.wire.messages import RecordsWanted, SyncDone, SyncWanted
 
 # --- syncs ------------------------------------------------------------------------------------
 # Each version that a target lacks is offered to it over a link. The target applies its own rules, pulls from
@@ -228,7 +228,7 @@ class Requests:
             request.errors.append(f"{name} is this node: name another node as the source")
             return []
         if source not in self._membership.alive():
-            return self._begin_pull(request, (), now)
+            return self._begin_pull(request, now)
         request.list_until = min(now + _LISTING_TIMEOUT, request.deadline)
         out: Out = []
         for kind in kinds_of(request.asked, self._catalog.kinds):
@@ -261,18 +261,17 @@ class Requests:
         out += self._add(request, records, (self._me,), now)
         return out + self._close_if_done(request, now)
 
-    def _begin_pull(self, request: Request, already: Iterable[Record], now: float) -> Out:
+    def _begin_pull(self, request: Request, now: float) -> Out:
         """Without a complete list from the source, pull its own publications from any holder."""
         request.listing.clear()
         request.list_until = NEVER
         known = {row.record.key for row in request.rows}
         records = [
             record
-            for kind in kinds_of(request.asked, self._catalog.kinds)
-            for record in self._catalog.listed(kind)
+            for record in self._listed(request.asked)
             if record.origin == request.asked.source_node and record.key not in known
         ]
-        return self._add(request, [*already, *records], (self._me,), now)
+        return self._add(request, records, (self._me,), now)
 
     # --- rows ------------------------------------------------------------------------------------
 
@@ -376,11 +375,7 @@ class Requests:
             return [*out, NeedLink(target)]
         limit = request.asked.bandwidth_limit
         rate = 0 if limit is None else max(1, int(limit))
-        entries = [entry_of(row.record) for row in rows]
-        for start in range(0, len(entries), IN_ONE_OFFER):
-            part = b"".join(entries[start : start + IN_ONE_OFFER])
-            out.append(Send(target, Offer(part, request.priority, True, rate), LINK))
-        return out
+        return out + send_offers(target, [entry_of(row.record) for row in rows], request.priority, rate)
 
     def _is_ephemeral(self, peer: PeerId | None) -> bool:
         """Return whether a node is marked as ephemeral."""
@@ -487,7 +482,7 @@ class Requests:
         for request in list(self._requests.values()):
             out += self._begin_if_informed(request, now)
             if request.listing and now >= request.list_until:
-                out += self._begin_pull(request, (), now)
+                out += self._begin_pull(request, now)
             if now >= request.deadline:
                 out += self._give_up(request)
             out += self._close_if_done(request, now)

@@ -351,12 +351,9 @@ class Explainer:
 
     def _confirmed(self, record: Record, holders: list[PeerId]) -> int:
         """Count the failure domains of `holders`, excluding the origin's. A shared disk counts once."""
-        found = [candidate for peer in holders if (candidate := self._rules.candidate(peer)) is not None]
-        home = self._membership.peer_named(record.origin)
-        origin = None if home is None else self._rules.candidate(home)
-        domains = dict.fromkeys(
-            candidate.failure_domain for candidate in found if candidate.name != record.origin
-        )
+        members = self._placement.known_members(holders)
+        origin = self._placement.author_of(record)
+        domains = {member.failure_domain for member in members if member.name != record.origin}
         return len(domains) - (origin is not None and origin.failure_domain in domains)
 
     # --- sentences --------------------------------------------------------------------------------
@@ -485,22 +482,17 @@ class Waiting:
         return self._transfer.progress.waiting() + sum(map(_waits, self._transfer.pulls()))
 
     def _all(self, now: float) -> Iterator[WaitingView]:
-        for pull in self._transfer.pulls():
-            if _waits(pull):
-                reason, seconds = self._why(
-                    pull.record, self._transfer.progress.refusals(pull), pull.search_at, now
-                )
-                yield WaitingView(
-                    pull.record.key.text, pull.record.sequence, pull.record.size, reason, seconds
-                )
+        progress = self._transfer.progress
+        for pull in filter(_waits, self._transfer.pulls()):
+            reason, seconds = self._why(pull.record, progress.refusals(pull), pull.search_at, now)
+            yield _waiting_view(pull.record, reason, seconds)
         for record, _, _, refusals in self._transfer.unserved:
             reason, seconds = self._why(record, refusals, self._transfer.unserved.check_at, now)
-            yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
-        for due, record, reason in self._transfer.progress.refused():
-            seconds = max(0.0, due - now)
-            yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
-        for record in self._transfer.progress.queued():
-            yield WaitingView(record.key.text, record.sequence, record.size, _TURN, None)
+            yield _waiting_view(record, reason, seconds)
+        for due, record, reason in progress.refused():
+            yield _waiting_view(record, reason, max(0.0, due - now))
+        for record in self._transfer.backlog.queue.records():
+            yield _waiting_view(record, _TURN, None)
 
     def _why(self, record: Record, refusals: str, due: float, now: float) -> tuple[str, float | None]:
         """Return why no peer is serving a version, and the seconds until the next attempt."""
@@ -508,7 +500,7 @@ class Waiting:
         sources = self._placement.sources(record)
         if not sources:
             return NO_HOLDER, None
-        here = [peer for peer in sources if self._is_live(peer)]
+        here = self._placement.live_peers(sources)
         if not here:
             names = names_text(sorted(map(name_of, sources)))
             return f"{names} left or is lost" if len(sources) == 1 else f"{names} left or are lost", None
@@ -522,9 +514,9 @@ class Waiting:
         seconds, name, reason = min(tries)
         return f"{name} cannot be reached{f': {reason}' if reason else ''}", seconds
 
-    def _is_live(self, peer: PeerId) -> bool:
-        member = self._membership.member(peer)
-        return member is not None and member.is_live
+
+def _waiting_view(record: Record, reason: str, seconds: float | None) -> WaitingView:
+    return WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
 
 
 def _waits(pull: Pull) -> bool:

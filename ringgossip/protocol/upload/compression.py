@@ -13,11 +13,11 @@ that would spend longer on the link than in that encoder.
 """
 
 import math
-from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.chunks import MIN_CHUNK_SIZE
@@ -148,7 +148,7 @@ class Compression:
     """Decides whether to compress each granted chunk, and learns from the results."""
 
     def __init__(self) -> None:
-        self._gains: OrderedDict[_Content, _Gain] = OrderedDict()
+        self._gains: dict[_Content, _Gain] = {}
         self._granted: dict[_Key, _Granted] = {}
 
     def grant(
@@ -171,9 +171,8 @@ class Compression:
         gain = self._gains.get(content)
         if gain is None:
             first = _DELTA_COOLDOWN if has_base else _FIRST_COOLDOWN
-            gain = self._gains[content] = _Gain(Backoff(first, _MAX_COOLDOWN))
-            if len(self._gains) > _MAX_CONTENTS:
-                self._gains.popitem(last=False)
+            gain = _Gain(Backoff(first, _MAX_COOLDOWN))
+            put_newest(self._gains, content, gain, _MAX_CONTENTS)
         tried = gain.resting == 0 and gain.trial not in self._granted
         if tried and gain.cooldown.failures:
             gain.trial = key

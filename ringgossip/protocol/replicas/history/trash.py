@@ -228,7 +228,7 @@ class Trash:
     def _add(self, record: Record, ended_at: int, now: float) -> None:
         """Add a version as a save of its own. The next check joins it with its other files."""
         save = EndedSave(ended_at)
-        save.add(record, self._packed.get(record, record.size))
+        save.add(record, self.bytes_on_disk(record))
         self._save_of[record] = save
         self._saves[save] = None
         self._ungrouped[record] = None
