@@ -5,6 +5,7 @@ from ringgossip.events import Event, StrangerRefused
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Effect, Emit, LimitHit, Notice
 
+_PAUSE = 30.0
 _MAX_SUBJECTS = 256
 
 # Minimum seconds between two events about unauthenticated peers.
@@ -14,20 +15,19 @@ _MAX_REASONS = 8
 
 
 class EventThrottle:
-    """Throttles events: the first about a subject is emitted, then at most one per `pause` seconds.
+    """Throttles events: the first about a subject is emitted, then at most one per `_PAUSE` seconds.
 
     This keeps a misbehaving peer from flooding the log.
     """
 
-    def __init__(self, pause: float = 30.0) -> None:
-        self._pause = pause
+    def __init__(self) -> None:
         self._emitted_at: dict[tuple[str, str], float] = {}
 
     def emit(self, subject: str, event: Event, now: float) -> list[Effect | Notice]:
         """Emit `event`, unless one of its type was emitted recently for this subject."""
         key = (subject, type(event).__name__)
         last = self._emitted_at.get(key)
-        if last is not None and now < last + self._pause:
+        if last is not None and now < last + _PAUSE:
             return []
         if len(self._emitted_at) >= _MAX_SUBJECTS:
             # A flood from many addresses: evict the oldest entry, so that both the table and the log stay

@@ -138,11 +138,9 @@ class PersistedFlags:
 
     def mark_requested(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""
-        priority_effects: list[Effect | Notice] = []
-        if priority != "normal":
-            priority_effects = self._put(PRIORITY, record.key, _priority_as_number(priority))
         out = self._put(ASKED, record.key, record.sequence)
-        out += priority_effects
+        if priority != "normal":
+            out += self._put(PRIORITY, record.key, _priority_as_number(priority))
         out += self._forget(EVICTED, record.key)
         return out
 

@@ -242,11 +242,9 @@ def _selected_by_recall(query: HistoryWanted, records: list[Record]) -> list[Rec
 
 
 def _answer_parts(request: int, rows: tuple[HistoryRow, ...]) -> list[HistoryList]:
-    """Split an answer's rows into messages."""
-    if not rows:
-        return [HistoryList(request, (), last=True)]  # The requester waits for a part that is marked as last.
+    """Split an answer's rows into messages. An empty answer has one, since the requester awaits the last."""
     parts = []
-    for start in range(0, len(rows), MAX_HISTORY_ROWS):
+    for start in range(0, len(rows) or 1, MAX_HISTORY_ROWS):
         stop = start + MAX_HISTORY_ROWS
         parts.append(HistoryList(request, rows[start:stop], last=stop >= len(rows)))
     return parts

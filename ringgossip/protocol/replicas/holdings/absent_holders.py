@@ -345,9 +345,7 @@ class AbsentHolders:
             since = now  # The sender has noticed the absence before us.
         else:
             since = min(now - report.seconds, self._first_link_at)
-        absence = self._absences.get(peer)
-        if absence is None:
-            absence = _Absence(since)
+        absence = self._absences.get(peer, _Absence(since))
         if now >= absence.since + self._rules.settings.repair_after_seconds:
             return []
         new_keys = _short_keys_in(report) - absence.reported_keys

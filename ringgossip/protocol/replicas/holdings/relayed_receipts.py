@@ -393,9 +393,7 @@ class RelayedReceipts:
 
     def _reported_by(self, holder: PeerId) -> _Reported:
         """Return what a holder has reported, creating the state if needed, in a bounded LRU table."""
-        reported = self._reported.pop(holder, None)
-        if reported is None:
-            reported = _Reported()
+        reported = self._reported.get(holder) or _Reported()
         put_newest(self._reported, holder, reported, MAX_HOLDERS)
         return reported
 
@@ -454,10 +452,8 @@ class RelayedReceipts:
 
 def _list_messages(entries: list[bytes]) -> list[HoldingsList]:
     """Split a full list into its messages. An empty list has one."""
-    if not entries:
-        return [HoldingsList(first=True, last=True, entries=b"")]
     messages = []
-    for start in range(0, len(entries), ENTRIES_PER_MESSAGE):
+    for start in range(0, len(entries) or 1, ENTRIES_PER_MESSAGE):
         end = start + ENTRIES_PER_MESSAGE
         part = b"".join(entries[start:end])
         messages.append(HoldingsList(first=start == 0, last=end >= len(entries), entries=part))

@@ -492,9 +492,7 @@ class Eviction:
     def _add_up_kept(self) -> dict[str, _KeptSize]:
         totals: dict[str, _KeptSize] = {}
         for record in self._beyond_limit:
-            if record.kind not in totals:
-                totals[record.kind] = _KeptSize()
-            total = totals[record.kind]
+            total = totals.setdefault(record.kind, _KeptSize())
             total.files += 1
             total.size += record.size
         return totals
