@@ -21,7 +21,7 @@ Source: Demers et al. 1987, sections 1.3 and 1.5; Merkle walk as in Dynamo, sect
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import batched, islice
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.digest import HASHES, DigestEntry, Payload, Step, Walk, answer
@@ -438,20 +438,15 @@ class AntiEntropy:
                 yield from catalog.by_precedence(kind, record.name)
 
     def _batches(self, packed: list[bytes], peer: PeerId) -> Out:
-        size = self._settings.batch
-        return [
-            Send(peer, Records(tuple(packed[start : start + size])), LINK)
-            for start in range(0, len(packed), size)
-        ]
+        parts = batched(packed, self._settings.batch, strict=False)
+        return [Send(peer, Records(part), LINK) for part in parts]
 
     def _ask_for(self, set_: str, entries: list[DigestEntry], peer: PeerId, now: float) -> Out:
         if len(entries) >= _FAR_BEHIND and peer in self._linked and kind_of(set_) != CERTIFICATES:
             self.backlog.add(peer, set_, entries, now)
             return []
-        return [
-            Send(peer, RecordsWanted(set_, b"".join(key for key, _ in entries[at : at + BATCH])), LINK)
-            for at in range(0, len(entries), BATCH)
-        ]
+        parts = batched((key for key, _ in entries), BATCH, strict=False)
+        return [Send(peer, RecordsWanted(set_, b"".join(part)), LINK) for part in parts]
 
     def _send_records(self, message: RecordsWanted, sender: PeerId, now: float) -> Out:
         if not self._quota.has(sender, now):
@@ -462,19 +457,14 @@ class AntiEntropy:
         if message.set in (CERTIFICATES, JOINED[CERTIFICATES]):
             found = [self._catalog.certificate_by_hash(key) for key in keys]
             ders = [certificate.der for certificate in found if certificate is not None]
-            return [
-                Send(sender, Certificates(tuple(ders[start : start + 200])), LINK)
-                for start in range(0, len(ders), 200)
-            ]
+            return [Send(sender, Certificates(part), LINK) for part in batched(ders, 200, strict=False)]
         if not self._catalog.has_set(message.set):
             return []
         records = [self._catalog.by_hash(message.set, key) for key in keys]
         out = self._batches([record.packed for record in records if record is not None], sender)
         digest, size = self._catalog.digest(message.set), self._settings.batch
         archived = [*filter(None, (digest.get(key) for key, record in zip(keys, records) if record is None))]
-        return out + [
-            SendArchived(sender, tuple(archived[at : at + size])) for at in range(0, len(archived), size)
-        ]
+        return out + [SendArchived(sender, part) for part in batched(archived, size, strict=False)]
 
     def _send_certificates(self, message: CertificatesWanted, sender: PeerId, now: float) -> Out:
         if not self._quota.has(sender, now):

@@ -8,7 +8,7 @@ A node on which a caller waits follows the hub: it gets a batch now, and each fu
 """
 
 from collections.abc import Callable, Iterable
-from itertools import takewhile
+from itertools import batched, takewhile
 from typing import Final, NamedTuple
 
 from ringgossip.content.record import ArtifactKey, Record
@@ -156,9 +156,7 @@ class Batches:
             for record in records
             if record.signer != peer and self._knows_set(peer, self._catalog.set_of(record))
         ]
-        return [
-            Send(peer, Batch(tuple(packed[at : at + _PART])), LINK) for at in range(0, len(packed), _PART)
-        ]
+        return [Send(peer, Batch(part), LINK) for part in batched(packed, _PART, strict=False)]
 
     def link_broken(self, peer: PeerId) -> None:
         """Forget what was agreed on a link."""

@@ -20,9 +20,10 @@ The holders of a version are a bit set in one integer, so tracking fifty peers a
 small object per version.
 """
 
-from collections.abc import Callable, Container, Iterable, Set
+from collections.abc import Callable, Container, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import batched
 
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.bit_set import bits_of
@@ -232,7 +233,7 @@ class ReplicaMap:
 
     def send_deferred(self, peer: PeerId) -> Out:
         """Send a peer the announcements that were deferred for it."""
-        entries = list(self._deferred.pop(peer, ()))
+        entries = self._deferred.pop(peer, ())
         return [Send(peer, self._update_message(part), LINK) for part in parts_of(entries)]
 
     def catch_up(self, peer: PeerId) -> Out:
@@ -259,7 +260,7 @@ class ReplicaMap:
         if not batch:
             return []
         # Our digest matches the peer's book only once it has applied all parts.
-        *earlier_parts, last_part = parts_of(list(batch))
+        *earlier_parts, last_part = parts_of(batch)
         updates = [self._update_message(part) for part in earlier_parts]
         updates.append(self._update_message(last_part, with_digest=True))
         next_digest_at = now + jittered(self._interval, self._rng)
@@ -273,7 +274,7 @@ class ReplicaMap:
         self._cached_next_digest_at = None
         return out
 
-    def _update_message(self, entries: list[bytes], *, with_digest: bool = False) -> Holding:
+    def _update_message(self, entries: Sequence[bytes], *, with_digest: bool = False) -> Holding:
         """Return a message that says which of these entries we hold now, and which we do not."""
         added = b"".join(entry for entry in entries if entry in self._own)
         dropped = b"".join(entry for entry in entries if entry not in self._own)
@@ -463,9 +464,9 @@ class ReplicaMap:
         page = [entry for entry in unsent[:_PAGE] if entry in self._own]
         del unsent[:_PAGE]
         has_more_pages = bool(unsent)
-        parts = parts_of(page)
+        parts = list(parts_of(page))
         if not parts:
-            parts = [[]]  # The peer waits for the flags, even if there are no entries.
+            parts = [()]  # The peer waits for the flags, even if there are no entries.
         out: Out = []
         for index, part in enumerate(parts):
             ends_page = index == len(parts) - 1
@@ -729,8 +730,6 @@ def entries_of(joined: bytes) -> Iterable[bytes]:
     return (joined[start : start + ENTRY_BYTES] for start in range(0, len(joined), ENTRY_BYTES))
 
 
-def parts_of(entries: list[bytes]) -> list[list[bytes]]:
-    """Split a list of entries into the parts that fit in one message each."""
-    return [
-        entries[start : start + ENTRIES_PER_MESSAGE] for start in range(0, len(entries), ENTRIES_PER_MESSAGE)
-    ]
+def parts_of(entries: Iterable[bytes]) -> Iterable[tuple[bytes, ...]]:
+    """Split entries into the parts that fit in one message each."""
+    return batched(entries, ENTRIES_PER_MESSAGE, strict=False)
