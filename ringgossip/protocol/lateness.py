@@ -94,7 +94,7 @@ class MissingVersions:
             (pull.record for pull in transfer.pulls()),
             (record for _, record, _ in transfer.progress.refused()),
             (parked.record for parked in transfer.unserved),
-            transfer.progress.queued(),
+            transfer.backlog.queue.records(),
             refused_for_room(self._context),
         )
         yield from filter(None, (self.of(record.key, self._me) for record in incoming))

@@ -419,18 +419,12 @@ class Discovery:
             return []
         self._watchers[sender] = now
         entries = list(self._contents.newest.values())
-        return [
-            Send(
-                sender,
-                BucketList(
-                    b"".join(entries[at : at + ENTRIES_PER_MESSAGE]),
-                    at == 0,
-                    at + ENTRIES_PER_MESSAGE >= len(entries),
-                ),
-                LINK,
-            )
-            for at in range(0, len(entries) or 1, ENTRIES_PER_MESSAGE)
-        ]
+        out: Out = []
+        for start in range(0, len(entries) or 1, ENTRIES_PER_MESSAGE):
+            stop = start + ENTRIES_PER_MESSAGE
+            page = BucketList(b"".join(entries[start:stop]), first=start == 0, last=stop >= len(entries))
+            out.append(Send(sender, page, LINK))
+        return out
 
     def list_received(self, message: BucketList, sender: PeerId, now: float) -> Out:
         """Collect the parts of our gateway's table. A last part without a first means that ours is equal."""

@@ -170,9 +170,6 @@ class RetryBackoff:
     def __len__(self) -> int:
         return len(self.waiting)
 
-    def __contains__(self, key: ArtifactKey) -> bool:
-        return key in self.waiting
-
     def get(self, key: ArtifactKey) -> Record | None:
         """Return the version of an artifact that awaits a retry."""
         found = self.waiting.get(key)

@@ -51,10 +51,6 @@ class DownloadProgress:
         """Return (retry time, version, reason) for each version that failed on the local disk."""
         return list(self._backlog.backoff.waiting.values())
 
-    def queued(self) -> list[Record]:
-        """Return the versions that wait for a slot."""
-        return self._backlog.queue.records()
-
     def lacked(self) -> Iterator[tuple[Record, int]]:
         """Yield every wanted version that is incomplete, with its remaining bytes."""
         for pull in self._slots.by_key.values():

@@ -125,8 +125,7 @@ class OffloadVerification:
                 break
             if holder.failure_domain in disks:
                 continue
-            if holder.peer not in check.overdue_at:
-                check.overdue_at[holder.peer] = now + _GRACE + time_to_hash
+            check.overdue_at.setdefault(holder.peer, now + _GRACE + time_to_hash)
             is_silent = now >= check.overdue_at[holder.peer]
             if not is_silent and not check.has_refused(holder.peer):
                 disks.add(holder.failure_domain)
