@@ -49,20 +49,17 @@ class Collected:
     @property
     def games(self) -> int:
         """The number of games."""
-        return int(self._scalar("SELECT coalesce(sum(games), 0) FROM collected_origins", 0))
+        return self._number("SELECT coalesce(sum(games), 0) FROM collected_origins")
 
     @property
     def sequence(self) -> int:
         """The sequence number of the last game added or changed; 0 if there is none."""
-        return int(self._scalar("SELECT coalesce(max(sequence), 0) FROM collected_games", 0))
+        return self._number("SELECT coalesce(max(sequence), 0) FROM collected_games")
 
     @property
     def origins(self) -> Mapping[str, int]:
         """The number of games from each origin node."""
-        with closing(self._open()) as database:
-            return dict(
-                self._rows(database, "SELECT origin, sum(games) FROM collected_origins GROUP BY origin")
-            )
+        return dict(self._rows("SELECT origin, sum(games) FROM collected_origins GROUP BY origin"))
 
     def since(self, sequence: int = 0) -> Iterator[CollectedGame]:
         """Yield the games added or changed after `sequence`, oldest first, up to the current last one.
@@ -75,8 +72,7 @@ class Collected:
             f"WHERE sequence > ? AND sequence <= ? ORDER BY sequence LIMIT {_PAGE}"
         )
         while sequence < last:
-            with closing(self._open()) as database:
-                rows = self._rows(database, query, sequence, last)
+            rows = self._rows(query, sequence, last)
             if not rows:
                 return
             for row in rows:
@@ -96,25 +92,23 @@ class Collected:
     def __repr__(self) -> str:
         return f"Collected({str(self._path)!r})"
 
-    def _scalar(self, query: str, default: Any) -> Any:
-        with closing(self._open()) as database:
-            rows = self._rows(database, query)
-        return rows[0][0] if rows else default
+    def _number(self, query: str) -> int:
+        rows = self._rows(query)
+        return int(rows[0][0]) if rows else 0
 
     def _open(self) -> sqlite3.Connection:
         if not self._path.exists():
             return sqlite3.connect(":memory:")
         return sqlite3.connect(f"{uri_of(self._path)}?mode=ro", uri=True, isolation_level=None, timeout=5.0)
 
-    def _rows(self, database: sqlite3.Connection, query: str, *given: Any) -> list[Any]:
-        try:
-            return database.execute(query, given).fetchall()
-        except sqlite3.OperationalError as problem:
-            if "no such table" in str(problem):
-                return []  # The database is still being created.
-            raise OperationFailed(f"{self._path} cannot be read: {problem}") from None
-        except sqlite3.DatabaseError as problem:
-            raise OperationFailed(f"{self._path} cannot be read: {problem}") from None
+    def _rows(self, query: str, *given: Any) -> list[Any]:
+        with closing(self._open()) as database:
+            try:
+                return database.execute(query, given).fetchall()
+            except sqlite3.DatabaseError as problem:
+                if isinstance(problem, sqlite3.OperationalError) and "no such table" in str(problem):
+                    return []  # The database is still being created.
+                raise OperationFailed(f"{self._path} cannot be read: {problem}") from None
 
 
 def database_name(table: str, values: list[Any]) -> str:

@@ -81,7 +81,7 @@ from ringgossip.storage.snapshots.snapshot_store import CHANGES_FROM, LiveDataba
 from ringgossip.storage.upkeep.adoption import UnindexedFiles
 from ringgossip.storage.upkeep.packing import Packing
 from ringgossip.storage.upkeep.probe import VolumeCapabilities, probe
-from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
+from ringgossip.storage.upkeep.recovery import Scrubber, restore, restore_links
 from ringgossip.storage.upkeep.usage import StoredBytes, stored_bytes
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
@@ -205,6 +205,9 @@ class Store:
         self.older = self._receiving.older
         self.secure = self._publishing.private_copies.secure
         self.copy_local = self._receiving.copy
+        self.still_needed = self._receiving.still_needed
+        self.verify_and_write = self._receiving.write
+        self.take_closed = self._receiving.updates.take_closed
         self.abandon = self._receiving.abandon
         self.take_over_preview = self._receiving.take_over_preview
         self.release_reserve_if_short = reserve.release_if_short
@@ -212,6 +215,7 @@ class Store:
         self.discard_unfinished = self._spares.discard
         self.give_up_spares = self._spares.give_up
         self.sweep_next = self._scrubber.sweep
+        self.scrub_next = self._scrubber.scrub
         self.keep_private = layout.keep_private
         self.awaiting_repair = self._holdings.damage.damaged_records
         self.changed_file = self._holdings.damage.changed_file
@@ -221,6 +225,9 @@ class Store:
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
         self.release_sources = partial(release_sources, self._holdings)
+        self.is_fresh = partial(is_fresh, self._holdings)
+        self.read_fresh = partial(read_fresh, self._holdings)
+        self.read_base = partial(read_base, self._holdings)
         self.room = self._space.room
         self.request_room = self._space.request
         self.request_free = self._space.request_free
@@ -500,18 +507,6 @@ class Store:
             self._receiving.read(root, index, view)
         return view
 
-    def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
-        """Fill `into` without hashing, for a peer; return False unless the file was just published."""
-        return read_fresh(self._holdings, root, first, into)
-
-    def is_fresh(self, root: bytes) -> bool:
-        """Return whether `read_fresh` is likely to succeed. Never blocks."""
-        return is_fresh(self._holdings, root)
-
-    def read_base(self, root: bytes, index: int, hash_: bytes) -> memoryview | None:
-        """Return the delta base of a fresh chunk without hashing, for a peer; None if that is not safe."""
-        return read_base(self._holdings, root, index, hash_)
-
     def read_span(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with verified adjacent chunks; raises like `read_chunk`."""
         if self._holdings.reader.read_span(root, first, into):
@@ -615,22 +610,6 @@ class Store:
             record, manifest, base, users_files=self.users_files(record), skipping=skipping
         )
 
-    def still_needed(self, root: bytes) -> int:
-        """Return the chunks that a download which skips files needs next, as a bit set; 0 if it is done."""
-        return self._receiving.still_needed(root)
-
-    def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
-        """Verify a chunk against the manifest, and against `hash_` if given, then write it.
-
-        Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
-        the sender sent wrong data, and None if the delta base can no longer be read.
-
-        Longer data is a span, and raises `SpanDamaged` if some of its chunks are wrong.
-
-        Raises `ChunkMissing` if the download has ended, and `StoreError` on a disk error.
-        """
-        return self._receiving.write(root, index, data, hash_)
-
     def finalise(
         self,
         record: Record,
@@ -657,10 +636,6 @@ class Store:
     def is_kept_open(self, record: Record) -> bool:
         """Return whether a reader has prevented this artifact's last update in place. Never blocks."""
         return record.key in self._receiving.updates.kept_open
-
-    def take_closed(self, records: Iterable[Record]) -> list[ArtifactKey]:
-        """Return the artifacts of these updates that were `is_kept_open`, and whose readers have gone."""
-        return self._receiving.updates.take_closed(records)
 
     def build_spares(self) -> None:
         """After `finalise`: copy the replicas that were updated in place, where a spare fits."""
@@ -695,10 +670,6 @@ class Store:
         return dropped
 
     # --- housekeeping --------------------------------------------------------------------------------
-
-    def scrub_next(self, budget: int, only_unsure: bool = False) -> Scrubbed:
-        """Hash about `budget` bytes of our copies again and compare them with their manifests."""
-        return self._scrubber.scrub(budget, only_unsure)
 
     def give_up_repair(self, record: Record, keep: bool) -> None:
         """Delete a damaged replica, or with `keep` move it to damaged/."""

@@ -336,7 +336,7 @@ class ArrivingFolder:
         self._keep = keep
         # The pending index write of the listing. Until it commits, a restart resumes from the staging file.
         self._kept: Pending[None] | None = None
-        self._files: FolderFiles | None = None
+        self.files: FolderFiles | None = None  # until the listing has arrived
         self._lock = RLock()
         self._early_file: Handle[int] | None = None
         with contextlib.suppress(FileExistsError):
@@ -344,7 +344,7 @@ class ArrivingFolder:
         if not stat.S_ISDIR(top.lstat().st_mode):
             raise OSError(errno.ENOTDIR, "it exists and is not a folder", str(top))
         if listing:
-            self._files = files = FolderFiles(top, read_listing(listing, size, chunk_size), _WRITE)
+            self.files = files = FolderFiles(top, read_listing(listing, size, chunk_size), _WRITE)
             # An earlier attempt may have failed after `hide_incomplete`.
             if (thin := as_stored(top, files.listing)).gaps is not None:
                 _rename_entries(top, thin, files.listing)
@@ -357,30 +357,25 @@ class ArrivingFolder:
             with self._early_file as fd:
                 os.ftruncate(fd, size)
 
-    @property
-    def files(self) -> FolderFiles | None:
-        """The folder's files, or None until the listing has arrived."""
-        return self._files
-
     def read_at(self, view: memoryview, offset: int) -> int:
         """As `FolderFiles.read_at`."""
-        if self._files is None:
+        if self.files is None:
             with self._lock:
                 if self._early_file is not None:
                     with self._early_file as fd:
                         return read_at(fd, view, offset)
-        assert self._files is not None
-        return self._files.read_at(view, offset)
+        assert self.files is not None
+        return self.files.read_at(view, offset)
 
     def write_at(self, view: memoryview, offset: int) -> None:
         """As `FolderFiles.write_at`."""
-        if self._files is None:
+        if self.files is None:
             with self._lock:
                 if self._early_file is not None:
                     with self._early_file as fd:
                         return write_at(fd, view, offset)
-        assert self._files is not None
-        return self._files.write_at(view, offset)
+        assert self.files is not None
+        return self.files.write_at(view, offset)
 
     def _is_skipped(self, entry: Entry) -> bool:
         return self._skipping is not None and self._skipping.has(entry.path)
@@ -393,28 +388,28 @@ class ArrivingFolder:
         everything = full_set(self._manifest.chunk_count)
         if self._skipping is None or self.refusal:
             return everything
-        if self._files is None:
+        if self.files is None:
             start = max(0, self._size - TRAILER_BYTES)
             with contextlib.suppress(ArtifactRefused):  # The trailer may begin in the chunk before.
                 start = listing_start(self._read(start), self._size)
             return everything ^ full_set(start // self._chunk_size)
-        listing = self._files.listing
+        listing = self.files.listing
         if not listing.may_have_gaps:
             return everything
         return listing.chunks_of(lambda number: not self._is_skipped(listing.published[number]))
 
     def hide_incomplete(self, missing: int) -> None:
         """Make this a thin copy, which lacks the files that have `missing` chunks. Raises `OSError`."""
-        assert self._files is not None
-        whole = self._files.listing
+        assert self.files is not None
+        whole = self.files.listing
         lacking = whole.files_in(missing)
-        for number in lacking - self._files.linked:  # A small file is only created by its first write.
+        for number in lacking - self.files.linked:  # A small file is only created by its first write.
             with open_fd(self._top / whole.entries[number].path, _WRITE, 0o666) as fd:
                 os.ftruncate(fd, whole.entries[number].size)
         thin = whole.lacking(lacking)
         with self._lock:
             _rename_entries(self._top, whole, thin)
-            self._files.listing = thin
+            self.files.listing = thin
 
     def apply_listing(self, is_written: Callable[[int, int], bool]) -> None:
         """Create the files once the listing has arrived. Raises `OSError`, and what `keep` raises.
@@ -469,7 +464,7 @@ class ArrivingFolder:
                     (os.ftruncate if self._is_skipped(entry) else set_room_aside)(fd, entry.size)
         self._copy_staged(self._early_file, files)
         self._kept = self._keep(listing.packed)
-        self._files = files
+        self.files = files
         self._early_file.close()
         self._early_file = None
 
@@ -533,7 +528,7 @@ class ArrivingFolder:
 
         Each such file is replaced by a private copy.
         """
-        files = self._files
+        files = self.files
         if files is None:
             return False
         changed = [
@@ -555,12 +550,12 @@ class ArrivingFolder:
             if self._early_file is not None:
                 with self._early_file as fd:
                     return sync_file(fd)
-            assert self._files is not None
+            assert self.files is not None
             if self._kept is not None:
                 self._kept.result()
                 self._kept = None
                 remove(self._early)
-        return self._files.sync(names=names)
+        return self.files.sync(names=names)
 
     def close(self) -> None:
         """Close all files and wake the threads that wait for the listing."""
@@ -568,8 +563,8 @@ class ArrivingFolder:
         with self._lock:
             if self._early_file is not None:
                 self._early_file.close()
-            if self._files is not None:
-                self._files.close()
+            if self.files is not None:
+                self.files.close()
 
 
 def as_stored(top: Path, listing: Listing) -> Listing:

@@ -30,7 +30,7 @@ def mark_fresh(stored: StoredFile) -> None:
 
 
 def is_fresh(holdings: Holdings, root: bytes) -> bool:
-    """Return whether a fresh file has this content, as far as the last read has shown."""
+    """Return whether a fresh file has this content, as far as the last read has shown. Never blocks."""
     return any(monotonic() < stored.fresh_until for stored in holdings.table.stored_files(root))
 
 

@@ -229,7 +229,7 @@ class StoredFiles:
     def _unlink(self, record: Record, stored: StoredFile) -> bool:
         if record in stored.records:
             stored.records.remove(record)
-        if stored.records or self._is_base(stored.root) or self.is_prepared(stored):
+        if stored.records or self.is_base(stored.root) or self.is_prepared(stored):
             return False
         known = self._contents.get(stored.root, [])
         if stored in known:
@@ -241,15 +241,8 @@ class StoredFiles:
     def is_base(self, root: bytes) -> bool:
         """Return whether this content is, or is about to become, a delta base."""
         with self._lock:
-            return self._is_base(root)
-
-    def _is_base(self, root: bytes) -> bool:
-        kept = (*(base.root for base in self._awaited), *(base for base, _ in self._previous.values()))
-        return root in kept or bool(self._deltas_of(root))
-
-    def _deltas_of(self, root: bytes) -> list[StoredFile]:
-        self._deltas = [stored for stored in self._deltas if stored in self._contents.get(stored.root, ())]
-        return [stored for stored in self._deltas if stored.base == root]
+            kept = (*(base.root for base in self._awaited), *(base for base, _ in self._previous.values()))
+            return root in kept or bool(self.deltas_of(root))
 
     def _note_delta(self, stored: StoredFile) -> None:
         if (stored.base is not None or stored.source is not None) and stored not in self._deltas:
@@ -327,7 +320,7 @@ class StoredFiles:
             found = [(stored, records)]
             if not known:
                 self._contents.pop(stored.root, None)
-                for other in self._deltas_of(stored.root):
+                for other in self.deltas_of(stored.root):
                     found += self.take_out(other)
             return found
 
@@ -338,7 +331,7 @@ class StoredFiles:
             if old not in known or old in self._awaited:
                 return False
             # The index records a delta's base by path, and expects a complete file there.
-            if self._deltas_of(old.root):
+            if self.deltas_of(old.root):
                 return False
             known[known.index(old)] = new
             self._note_delta(new)
@@ -366,7 +359,7 @@ class StoredFiles:
         """Remove and return the files of a content that are neither a version's copy nor a needed base."""
         with self._lock:
             known = self._contents.get(root, [])
-            idle = [] if self._is_base(root) else [stored for stored in known if not stored.records]
+            idle = [] if self.is_base(root) else [stored for stored in known if not stored.records]
             idle = [stored for stored in idle if not self.is_prepared(stored)]
             for stored in idle:
                 known.remove(stored)
@@ -380,7 +373,8 @@ class StoredFiles:
 
     def deltas_of(self, root: bytes) -> list[StoredFile]:
         with self._lock:
-            return self._deltas_of(root)
+            self._deltas = [delta for delta in self._deltas if delta in self._contents.get(delta.root, ())]
+            return [delta for delta in self._deltas if delta.base == root]
 
     def hold_base(self, root: bytes) -> StoredFile | None:
         """Return a verified, full snapshot of `root`, if any, and keep it until `release_base`."""
@@ -409,7 +403,7 @@ class StoredFiles:
             return {
                 key: [stored for stored in self.stored_files(root) if not stored.records]
                 for key, (root, _) in self._previous.items()
-                if not self._deltas_of(root)
+                if not self.deltas_of(root)
             }
 
     def previous_older_than(self, seconds: float) -> list[ArtifactKey]:

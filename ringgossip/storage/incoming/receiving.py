@@ -377,7 +377,14 @@ class Receiving:
                 self._index.call(lambda database: tables.put_partial(database, row))
 
     def write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
-        """Verify and write a chunk; see `Store.verify_and_write`."""
+        """Verify a chunk against the manifest, and against `hash_` if given, then write it.
+
+        Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
+        the sender sent wrong data, and None if the delta base can no longer be read.
+        Longer data is a span, and raises `SpanDamaged` if some of its chunks are wrong.
+
+        Raises `ChunkMissing` if the download has ended, and `StoreError` on a disk error.
+        """
         partial = self._open.get(root)
         if partial is None:
             raise ChunkMissing("it is no longer received")
@@ -391,7 +398,7 @@ class Receiving:
         partial.read(index, view)
 
     def still_needed(self, root: bytes) -> int:
-        """As `Partial.still_needed`; raises `ChunkMissing` if the download has ended."""
+        """As `Partial.still_needed`, so 0 if it is done; raises `ChunkMissing` if the download has ended."""
         partial = self._open.get(root)
         if partial is None:
             raise ChunkMissing("it is no longer received")

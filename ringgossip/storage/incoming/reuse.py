@@ -97,7 +97,7 @@ class Reuse:
 
     def _plan(self, orphan: Path | None, siblings: Sequence[Partial], users_files: Iterable[str]) -> None:
         partial = self._partial
-        wanted = _missing(partial)
+        wanted = list(bits_of(full_set(partial.written.length) ^ partial.have))
         missing = self._by_version(wanted) if wanted else []
         for sibling in siblings if missing else ():
             missing = self._by_sibling(missing, sibling)
@@ -282,7 +282,7 @@ class Reuse:
         done, failed = list[int](), list[int]()
         most = _REPORT_BYTES // self._partial.record.chunk_size
         reported_at = monotonic()
-        buffer = memoryview(bytearray(self._piece))
+        buffer = memoryview(bytearray(max(_PIECE, self._partial.record.chunk_size)))
         pieces = self._update(buffer) if self._partial.is_update else self._copy_and_verify(buffer)
         with closing(self), closing(pieces):
             for good, bad in pieces:
@@ -310,8 +310,22 @@ class Reuse:
                     yield (), (index,)
 
     def _copy_and_verify(self, buffer: memoryview) -> Generator[_Result]:
+        """Copy piece by piece, yielding the verification results of earlier pieces."""
+        per_piece = len(buffer) // self._partial.record.chunk_size
         with closing(_Verifier(self._partial)) as verifier:
-            yield from self._pieces(verifier, buffer)
+            if self._partial.folder is not None:
+                yield from self._find_files(self._partial.folder, verifier, buffer)
+            for span in self.spans:
+                for start in range(0, span.count, per_piece):
+                    count = min(per_piece, span.count - start)
+                    if self._partial.has(span.first + start, count):
+                        # Already written: the file was reused from an older version of the folder.
+                        yield range(span.first + start, span.first + start + count), ()
+                        continue
+                    self._copy_span(span, start, count, buffer)
+                    verifier.submit(span.first + start, count)
+                    yield from verifier.verified()
+            yield from verifier.rest()
 
     def _find_files(
         self, folder: ArrivingFolder, verifier: _Verifier, buffer: memoryview
@@ -324,27 +338,6 @@ class Reuse:
                 verifier.submit(span.first + at, 1)
         yield from verifier.rest()
         folder.known.wait(_LISTING_SECONDS)
-
-    @property
-    def _piece(self) -> int:
-        return max(_PIECE, self._partial.record.chunk_size)
-
-    def _pieces(self, verifier: _Verifier, buffer: memoryview) -> Iterator[_Result]:
-        """Copy piece by piece, yielding the verification results of earlier pieces."""
-        per_piece = self._piece // self._partial.record.chunk_size
-        if self._partial.folder is not None:
-            yield from self._find_files(self._partial.folder, verifier, buffer)
-        for span in self.spans:
-            for start in range(0, span.count, per_piece):
-                count = min(per_piece, span.count - start)
-                if self._partial.has(span.first + start, count):
-                    # Already written: the file was reused from an older version of the folder.
-                    yield range(span.first + start, span.first + start + count), ()
-                    continue
-                self._copy_span(span, start, count, buffer)
-                verifier.submit(span.first + start, count)
-                yield from verifier.verified()
-        yield from verifier.rest()
 
     def close(self) -> None:
         for handle in self._opened:
@@ -515,10 +508,6 @@ class _Verifier:
                 bad.append(first + number)
         partial.note_written(written, amount)
         return written, bad
-
-
-def _missing(partial: Partial) -> list[int]:
-    return list(bits_of(full_set(partial.written.length) ^ partial.have))
 
 
 def _split(missing: list[int], manifest: Manifest, other: Manifest) -> tuple[list[int], list[int]]:

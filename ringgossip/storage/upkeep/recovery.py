@@ -486,8 +486,8 @@ class Scrubber:
         self._overdrawn = max(0, -files)
         return tuple(damaged)
 
-    def scrub(self, budget: int, only_unsure: bool) -> Scrubbed:
-        """Hash about `budget` bytes, and at least one chunk if there is any."""
+    def scrub(self, budget: int, only_unsure: bool = False) -> Scrubbed:
+        """Compare about `budget` bytes, and at least one chunk if there is any, with their manifests."""
         with self._lock:
             length = 0
             damaged: list[str] = []
