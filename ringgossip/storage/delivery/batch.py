@@ -18,6 +18,7 @@ from ringgossip.storage.delivery.new_folders import NewFolders
 from ringgossip.storage.delivery.order import RACED, Order, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ownership import Ownership, PathContent, has_commits
 from ringgossip.storage.delivery.recovery import Recovery
+from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.rounds import Rounds
 from ringgossip.storage.delivery.staging import Staging, StagingPaths
 from ringgossip.storage.delivery.swapping import back_up, swap_in
@@ -45,13 +46,15 @@ class DeliveryBatch:
         ownership: Ownership,
         staging: Staging,
         recovery: Recovery,
+        remover: Remover,
     ) -> None:
-        self._folder = folder
+        self.folder = folder
         self._data = data
-        self._ledger = ledger
-        self._ownership = ownership
+        self.ledger = ledger
+        self.ownership = ownership
         self._staging = staging
         self._recovery = recovery
+        self.remover = remover
         self._taken: dict[str, StagingPaths] = {}  # by the order's path
         self.rounds = Rounds(folder, ledger)
         self.new_folders = NewFolders(folder)
@@ -81,32 +84,32 @@ class DeliveryBatch:
         if not self._taken:
             self._recovery.recover_all()
             self._staging.prepare()
-            if not self._ledger.entries:
-                name_ledger(self._folder, self._data)
+            if not self.ledger.entries:
+                name_ledger(self.folder, self._data)
             self.reserve = self._reserve()
         if order.path not in self._taken:
-            if order.path not in self._ledger.entries:
+            if order.path not in self.ledger.entries:
                 is_essential = KINDS[order.source.record.kind].essential
-                require_inodes(self._folder, is_essential=is_essential, under_way=len(self._taken))
+                require_inodes(self.folder, is_essential=is_essential, under_way=len(self._taken))
             self._taken[order.path] = self._staging.lane(len(self._taken))
         return self._taken[order.path]
 
     def _reserve(self) -> int:
-        is_same_disk = self._folder.stat().st_dev == self._data.stat().st_dev
+        is_same_disk = self.folder.stat().st_dev == self._data.stat().st_dev
         return threshold(MIN_FREE_BYTES) if is_same_disk else 0
 
     def require_room(self, size: int) -> None:
         """Raise `OSError` unless `size` more bytes fit. A full disk would leave half a line in the file."""
-        if size + self._reserve() > free_bytes(self._folder):
+        if size + self._reserve() > free_bytes(self.folder):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def label(self, file: Path | int, path: str, entry: DeliveredPath) -> None:
         """Label what is about to be the entry of `path`."""
-        put_label(file, ledger_file(self._folder, self._data), path, entry)
+        put_label(file, ledger_file(self.folder, self._data), path, entry)
 
     def labelled(self, path: str) -> DeliveredPath | None:
         """Return the delivery that the label of `path` names."""
-        return labelled_entry(self._folder, path, ledger_file(self._folder, self._data))
+        return labelled_entry(self.folder, path, ledger_file(self.folder, self._data))
 
     def place(
         self,
@@ -119,14 +122,14 @@ class DeliveryBatch:
         is_lines: bool = False,
     ) -> DeliveredFile:
         """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""
-        target = self._folder / path
+        target = self.folder / path
         if (moved := self.new_folders.place(path)) is not None:
             return self._placed(target, moved.staged, new, moved.missing)
         staged = signature_at(lane.new)
-        missing = self._ownership.require_unchanged(path, found)
+        missing = self.ownership.require_unchanged(path, found)
         if missing:
             target.parent.mkdir(parents=True, exist_ok=True)
-            self._ownership.require_unchanged(path, found)
+            self.ownership.require_unchanged(path, found)
         journals = sqlite_files.JOURNAL_SUFFIXES if is_database else ()
         if found.users:
             back_up(target, journals, keep_name=True, is_superseded=found.is_superseded)
@@ -134,7 +137,7 @@ class DeliveryBatch:
         if found.ours and is_database and has_commits(target):
             raise Unsettled(RACED)  # A commit in WAL mode leaves the signature unchanged.
         if found.ours and found.ours.header and new.header:  # Links have no header.
-            self._ownership.note_journal_mode(path)
+            self.ownership.note_journal_mode(path)
         # SQLite would apply the journal of the old file to the new one.
         sqlite_files.remove_journals(Path(f"{target}{suffix}") for suffix in journals)
         is_swapped = swap_in(lane, target, found.signature, staged, found.files, is_lines=is_lines)
@@ -146,7 +149,7 @@ class DeliveryBatch:
     def _placed(
         self, target: Path, staged: Signature | None, new: Content, missing: list[str]
     ) -> DeliveredFile:
-        unsynced = [target.parent, *((self._folder / made).parent for made in missing)]
+        unsynced = [target.parent, *((self.folder / made).parent for made in missing)]
         return DeliveredFile(_after_rename(staged, signature_at(target, new.files)), unsynced)
 
     def conclude(
@@ -157,7 +160,7 @@ class DeliveryBatch:
         yield from self.rounds.commit(placed.unsynced, path, entry, durable=False)
         if found.signature is not None and placed.unsynced:
             self.lane(order).clear()
-        self._ownership.forget(path)
+        self.ownership.forget(path)
 
 
 def _after_rename(staged: Signature | None, placed: Signature | None) -> Signature | None:

@@ -35,12 +35,10 @@ from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
 from ringgossip.storage.delivery.consumed_paths import ConsumedPaths
 from ringgossip.storage.delivery.contents import begins_with, copy_file, copy_unnamed, has_unnamed, name_files
 from ringgossip.storage.delivery.labels import entry_of_copied_link
-from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.old_copies import OLD_COPY_SECONDS, is_old_copy, remove_earlier_backup
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, SourceChanged, Unsettled
-from ringgossip.storage.delivery.ownership import Ownership, PathContent, occupied
+from ringgossip.storage.delivery.ownership import PathContent, occupied
 from ringgossip.storage.delivery.parts import root_of_part
-from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.delivery.swapping import is_open_for_writing
@@ -56,27 +54,15 @@ _LINK_SECONDS: Final = 10.0  # in which the next version of a symlink's target m
 class Delivery:
     """One attempt at one order."""
 
-    def __init__(
-        self,
-        *,
-        order: Order,
-        batch: DeliveryBatch,
-        folder: Path,
-        ledger: Ledger,
-        ownership: Ownership,
-        remover: Remover,
-        consumed: ConsumedPaths,
-    ) -> None:
+    def __init__(self, order: Order, batch: DeliveryBatch, consumed: ConsumedPaths) -> None:
         self._order = order
         self._batch = batch
-        self._folder = folder
-        self._ledger = ledger
-        self._ownership = ownership
-        self._remover = remover
+        self._folder = batch.folder
+        self._ledger = batch.ledger
+        self._ownership = batch.ownership
+        self._remover = batch.remover
         self._consumed = consumed
-        self._sidecars = Sidecars(
-            order=order, batch=batch, folder=folder, ledger=ledger, ownership=ownership, remover=remover
-        )
+        self._sidecars = Sidecars(order, batch)
         self._path = order.path
         self._record = order.source.record
         self._content = Content.of(self._record, order.source.header)  # of a copy of this version

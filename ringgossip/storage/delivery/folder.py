@@ -106,9 +106,11 @@ class DeliveryFolder:
             ownership=self._ownership,
             staging=self._staging,
             recovery=self._recovery,
+            remover=self._remover,
         )
         files = [order for order in orders if not marked_folder(order.path)]
-        placed = iter(in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in files))
+        steps = (batch.recovering(order, Delivery(order, batch, self._consumed).run()) for order in files)
+        placed = iter(in_step(steps))
         # Empty folders come last, so that a new folder appears with the files of its save.
         outcomes = [
             self._make_folder(order) if marked_folder(order.path) else next(placed) for order in orders
@@ -152,17 +154,6 @@ class DeliveryFolder:
         if refused and self.folder.stat().st_dev == self._data.stat().st_dev:
             for needed in (sum(size for size, _ in failed), *refused):
                 self._request_room(needed)
-
-    def _delivery(self, order: Order, batch: DeliveryBatch) -> Delivery:
-        return Delivery(
-            order=order,
-            batch=batch,
-            folder=self.folder,
-            ledger=self.ledger,
-            ownership=self._ownership,
-            remover=self._remover,
-            consumed=self._consumed,
-        )
 
     def hand_over(self, path: str, written: WrittenReplicas) -> bool:
         """Replace our symlink by the user's own file, if a program has written a line through it.

@@ -3,17 +3,14 @@
 import contextlib
 import os
 from collections.abc import Iterable
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 
 from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, unpack
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
 from ringgossip.storage.delivery.batch import DeliveredFile, DeliveryBatch
 from ringgossip.storage.delivery.contents import signature_at, write_file
-from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged
-from ringgossip.storage.delivery.ownership import Ownership
-from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.swapping import back_up
 from ringgossip.storage.files.disk import Steps
 
@@ -21,22 +18,13 @@ from ringgossip.storage.files.disk import Steps
 class Sidecars:
     """The sidecars of one order. Call `read` first. Methods block."""
 
-    def __init__(
-        self,
-        *,
-        order: Order,
-        batch: DeliveryBatch,
-        folder: Path,
-        ledger: Ledger,
-        ownership: Ownership,
-        remover: Remover,
-    ) -> None:
+    def __init__(self, order: Order, batch: DeliveryBatch) -> None:
         self._order = order
         self._batch = batch
-        self._folder = folder
-        self._ledger = ledger
-        self._ownership = ownership
-        self._remover = remover
+        self._folder = batch.folder
+        self._ledger = batch.ledger
+        self._ownership = batch.ownership
+        self._remover = batch.remover
         self._new: dict[str, bytes] = {}  # by path
         self.in_store: dict[str, bytes] = {}  # by suffix: those of the user's save that need no backup
 
