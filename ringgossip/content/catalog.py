@@ -68,9 +68,6 @@ from ringgossip.kinds import KINDS
 
 _MAX_SHARED_SEQUENCE: Final = 2**32
 
-# `heapq` is a min-heap; inverting the key hashes makes it a max-heap.
-_INVERT: Final = bytes(255 - byte for byte in range(256))
-
 
 class Unlisted(StrEnum):
     """Why a record is not listed; `NO` is falsy. The values appear in JSON, and as refusal codes."""
@@ -139,7 +136,7 @@ class Catalog:
         self.successions = Successions(self._is_retired, self.with_key_hash)
         self._certificates = certificates = Certificates(cluster, sets, self._on_certificate_added)
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
-        # Only for origins at their limit: a heap of the inverted key hashes of their records.
+        # Only for origins at their limit: a max-heap of the key hashes of their records.
         self._full: dict[str, list[bytes]] = {}
 
         # What one part does alone.
@@ -623,7 +620,7 @@ class Catalog:
         count = self._counts.get(origin, 0)
         if count >= self._limits.records_per_origin:
             largest = self._largest_keys(origin)
-            last_key = largest[0].translate(_INVERT)
+            last_key = largest[0]
             if key_hash > last_key:
                 reason = f"{origin} has more than {self._limits.records_per_origin} artifacts"
                 return Admission(Outcome.REFUSED, reason, crowded=True)
@@ -631,7 +628,7 @@ class Catalog:
             if (displaced := self.in_memory(last_key)) is None:  # It was unreadable, which has made room.
                 return self._add(key_hash, record)
             self._remove(last_key, displaced)
-            heapq.heapreplace(largest, key_hash.translate(_INVERT))
+            heapq.heapreplace_max(largest, key_hash)
         else:
             self._counts[origin] = count + 1
         self._link(key_hash, record)
@@ -691,6 +688,6 @@ class Catalog:
         """Return a max-heap of the origin's key hashes, built when the origin first reaches its limit."""
         heap = self._full.get(origin)
         if heap is None:
-            heap = self._full[origin] = [key_hash.translate(_INVERT) for key_hash in self._scan_keys(origin)]
-            heapq.heapify(heap)
+            heap = self._full[origin] = list(self._scan_keys(origin))
+            heapq.heapify_max(heap)
         return heap

@@ -229,14 +229,8 @@ def _nibble(key_hash: bytes, depth: int) -> int:
 
 def _position(entries: bytes, key: bytes) -> int:
     """Return the offset of the first entry whose key is not below `key`, which may be shorter."""
-    low, high = 0, len(entries) // ENTRY_BYTES
-    while low < high:
-        middle = (low + high) // 2
-        if entries[middle * ENTRY_BYTES : middle * ENTRY_BYTES + HASH_BYTES] < key:
-            low = middle + 1
-        else:
-            high = middle
-    return low * ENTRY_BYTES
+    offsets = range(0, len(entries), ENTRY_BYTES)
+    return bisect_left(offsets, key, key=lambda at: entries[at : at + HASH_BYTES]) * ENTRY_BYTES
 
 
 def _slice(leaf: _Tree, bits: int, prefix: int) -> bytes:

@@ -11,6 +11,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.progress import advanced
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.manifest import Manifest
@@ -167,24 +168,18 @@ def _copying(
 
     Otherwise the caller copies the bytes, which must leave `reserve` bytes free. The copy is not synced.
     """
-    old = os.open(source, _READ)
-    try:
-        new = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        try:
-            found, is_clone = os.fstat(old), clone(old, new)
-            # Check first: filling the disk only to find that out would break the programs that write to it.
-            if not is_clone and found.st_size + reserve > free_bytes(target):
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            yield old, new, found.st_size, is_clone
-            if found.st_size > _WRITE_BEHIND_BYTES and not is_local(new):
-                write_back_in_steps(new)  # On NFS, setting a time waits for all of it.
-            set_mtime(new, modified_ns or found.st_mtime_ns)
-            if found.st_size >= _CHUNK_BYTES:  # Smaller files are written faster together.
-                begin_to_write(new)
-        finally:
-            os.close(new)
-    finally:
-        os.close(old)
+    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    with open_fd(source, _READ) as old, open_fd(target, flags, mode) as new:
+        found, is_clone = os.fstat(old), clone(old, new)
+        # Check first: filling the disk only to find that out would break the programs that write to it.
+        if not is_clone and found.st_size + reserve > free_bytes(target):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        yield old, new, found.st_size, is_clone
+        if found.st_size > _WRITE_BEHIND_BYTES and not is_local(new):
+            write_back_in_steps(new)  # On NFS, setting a time waits for all of it.
+        set_mtime(new, modified_ns or found.st_mtime_ns)
+        if found.st_size >= _CHUNK_BYTES:  # Smaller files are written faster together.
+            begin_to_write(new)
 
 
 def copy_file(

@@ -87,9 +87,7 @@ class MissingLabels:
             self._write_list(listed)
 
     def _has_label(self, path: str) -> bool:
-        with contextlib.suppress(*_UNREADABLE):
-            return _entry_of_label(self._folder / path, path, [self._ledger_file]) is not None
-        return False
+        return labelled_entry(self._folder, path, self._ledger_file) is not None
 
     def _label(self, path: str, entry: DeliveredPath) -> _Outcome:
         file = self._folder / path

@@ -28,7 +28,7 @@ from ringgossip.storage.delivery.contents import has_content, is_partly_deleted,
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, Unsettled
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.sqlite_files import is_in_wal_mode, read_header
+from ringgossip.storage.files.sqlite_files import are_unused, is_in_wal_mode, read_header
 
 _MAX_VERDICTS: Final = 9  # remembered comparisons for each path
 _LIVE_REPORT_SECONDS: Final = 10.0  # A live file in the way is reported after this long; it may never settle.
@@ -320,7 +320,4 @@ def occupied(entry: DeliveredPath) -> str:
 
 def has_commits(database: Path) -> bool:
     """Return whether a database has a write-ahead log that is not empty."""
-    try:
-        return Path(f"{database}-wal").lstat().st_size > 0
-    except FileNotFoundError:
-        return False
+    return not are_unused([Path(f"{database}-wal")])

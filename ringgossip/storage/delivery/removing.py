@@ -114,9 +114,7 @@ class Remover:
         self._recovery.is_clean = False  # in case one of the next steps fails
         self._recovery.return_additions(path, [aside])
         if ours.header:
-            sqlite_files.remove_journals(
-                Path(f"{target}{suffix}") for suffix in sqlite_files.JOURNAL_SUFFIXES
-            )
+            sqlite_files.remove_journals(sqlite_files.journals_of(target))
         sync_folder(target.parent)
         remove_all(aside)
         self._recovery.is_clean = was_clean

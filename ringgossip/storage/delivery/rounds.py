@@ -6,10 +6,11 @@ all entries in one transaction.
 """
 
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.progress import advanced
 from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import DeliveredPath
@@ -83,18 +84,11 @@ class Rounds:
         for step in begin, group.sync:
             for path in paths - failures.keys():
                 try:
-                    _with_descriptor(path, step)
+                    with open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
+                        step(fd)
                 except FileNotFoundError:
                     continue  # A program has already moved it away.
                 except OSError as error:
                     failures[path] = error
                 advanced()
         return failures
-
-
-def _with_descriptor(path: Path, call: Callable[[int], None]) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    try:
-        call(fd)
-    finally:
-        os.close(fd)

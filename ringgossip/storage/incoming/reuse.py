@@ -22,6 +22,7 @@ from time import monotonic
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
+from ringgossip._base.descriptors import open_fd
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
@@ -406,11 +407,7 @@ def twin(path: Path | None, partial: Partial) -> int | None:
     """Return the inode of `path` if it has exactly the content of a complete partial file, else None."""
     if path is None:
         return None
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-    except OSError:
-        return None
-    try:
+    with suppress(OSError), open_fd(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK) as fd:
         found, record = os.fstat(fd), partial.record
         if not stat.S_ISREG(found.st_mode) or found.st_size != record.size:
             return None
@@ -421,10 +418,7 @@ def twin(path: Path | None, partial: Partial) -> int | None:
             if got < len(view) or hash_bytes(view) != partial.manifest.chunk_hash(index):
                 return None
         return found.st_ino
-    except OSError:
-        return None
-    finally:
-        os.close(fd)
+    return None
 
 
 class _Verifier:

@@ -36,7 +36,7 @@ from secrets import token_hex
 from threading import Lock, RLock
 from typing import Final
 
-from ringgossip._base.bit_set import BitSet, full_set
+from ringgossip._base.bit_set import BitSet, full_set, set_of
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
@@ -556,10 +556,7 @@ class Spares:
 def same_chunks(manifest: Manifest, other: Manifest) -> BitSet:
     """Return the chunks that are equal at the same position; equal pages of hashes are skipped quickly."""
     count = manifest.chunk_count
-    changed = BitSet(count)
-    for index in changed_chunks(manifest.hashes, other.hashes):
-        changed.add(index)
-    return BitSet.of(count, ((1 << count) - 1) ^ changed.as_int())
+    return BitSet.of(count, full_set(count) ^ set_of(changed_chunks(manifest.hashes, other.hashes)))
 
 
 def _has_much(common: BitSet) -> bool:

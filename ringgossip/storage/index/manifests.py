@@ -236,10 +236,7 @@ def drop(database: sqlite3.Connection, root: bytes) -> None:
                UNION ALL SELECT 1 FROM changes WHERE base = ?"""
     if database.execute(query, (root, root, root)).fetchone() is not None:
         return
-    pages = [
-        (page, level)
-        for page, level in database.execute("SELECT page, level FROM content_pages WHERE root = ?", (root,))
-    ]
+    pages = database.execute("SELECT page, level FROM content_pages WHERE root = ?", (root,)).fetchall()
     database.execute("DELETE FROM content_pages WHERE root = ?", (root,))
     database.execute("DELETE FROM contents WHERE root = ?", (root,))
     database.execute("DELETE FROM folders WHERE root = ?", (root,))

@@ -8,11 +8,11 @@ import contextlib
 import os
 import re
 import sqlite3
+from functools import partial
 from pathlib import Path
 from threading import Lock
 
-from ringgossip._base.bit_set import BitSet
-from ringgossip.content.chunks import HASH_BYTES, hash_bytes, hash_stream
+from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
@@ -20,6 +20,7 @@ from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import Signature, read_at
 from ringgossip.storage.files.folders import combine_signatures, list_folder
+from ringgossip.storage.files.hashing import hash_file
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
@@ -106,7 +107,7 @@ class UnindexedFiles:
         holdings.manifests.store(manifest)
         if sqlite_files.is_database(first):
             # Mark every chunk as verified except the first, whose database header a reader may have changed.
-            stored.verified = BitSet.of(manifest.chunk_count, (1 << manifest.chunk_count) - 2)
+            stored.with_changed_header()
 
         def work(database: sqlite3.Connection) -> None:
             tables.put_holding(database, holdings.copies.row(record, stored))
@@ -136,16 +137,9 @@ def _manifest(stored: StoredFile, root: bytes) -> tuple[Manifest, memoryview]:
 
     A reader's switch to WAL mode is undone in the header if that makes the hash equal `root`.
     """
-    offset, first = 0, memoryview(bytearray(min(stored.size, stored.chunk_size)))
+    first = memoryview(bytearray(min(stored.size, stored.chunk_size)))
     with contextlib.closing(stored.open()) as handle, handle as file:
-
-        def read(view: memoryview) -> int:
-            nonlocal offset
-            count = read_at(file, view, offset)
-            offset += count
-            return count
-
-        hashes = hash_stream(read, stored.size, stored.chunk_size)
+        hashes = hash_file(partial(read_at, file), stored.size, stored.chunk_size)
         read_at(file, first, 0)
     manifest = Manifest(stored.size, stored.chunk_size, hashes)
     for header in sqlite_files.headers_before_switch(first):
