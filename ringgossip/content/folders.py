@@ -300,11 +300,9 @@ def _target_problem(link: Entry) -> str | None:
 
     A target may go up from the symlink's folder and then down, but never out of the published folder.
     """
-    if link.target.startswith("/"):
-        return f"is a link that leads out of the folder, to {link.target[:200]!r}"
     parts = link.target.split("/")
     up = next((number for number, part in enumerate(parts) if part != ".."), len(parts))
-    if up > link.path.count("/"):
+    if link.target.startswith("/") or up > link.path.count("/"):
         return f"is a link that leads out of the folder, to {link.target[:200]!r}"
     if up == len(parts) or path_problem("/".join(parts[up:]), MAX_PATH_BYTES) is not None:
         return f"is a link to {link.target[:200]!r}: write its target as ../folder/file"

@@ -589,11 +589,9 @@ def unpack_record(packed: bytes) -> Record:
     if len(packed) > MAX_RECORD_BYTES:
         raise PeerMisbehaved(f"a record of {len(packed)} bytes: at most {MAX_RECORD_BYTES} are allowed")
     outer = _unpack(packed, "record")
-    if not isinstance(outer, tuple) or len(outer) < 2:
+    if not isinstance(outer, tuple) or list(map(type, outer)) != [bytes, bytes]:
         raise PeerMisbehaved("a record is not an array of body and signature")
-    body, signature = outer[:2]
-    if len(outer) > 2 or type(body) is not bytes or type(signature) is not bytes:
-        raise PeerMisbehaved("a record is not an array of body and signature")
+    body, signature = outer
     if len(signature) != SIGNATURE_BYTES:
         raise PeerMisbehaved(f"a record's signature has {len(signature)} bytes")
     fields = _unpack(body, "record's body")

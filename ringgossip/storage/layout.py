@@ -370,8 +370,6 @@ def _components(kind: str, origin: str, name: str, kept: int | None) -> tuple[li
     for part in parts:
         if part in ("", ".", "..") or any(sign in part for sign in "/\0") or len(os.fsencode(part)) > 255:
             raise StoreError(f"{name[:80]!r} of {origin[:80]!r} cannot be stored: it would leave the store")
-    if "/" in kind or "/" in origin:
-        raise StoreError(f"{origin[:80]!r} cannot be stored: it would leave the store")
     if kept is not None:
         base = f"{base}@{kept}"
     return parts[:-1], base

@@ -532,11 +532,8 @@ def resolve_inside(top: Path, path: Path) -> tuple[Path, int, int]:
 @contextmanager
 def _parent(top: Path, path: Path) -> Iterator[tuple[int, str, Path]]:
     """Resolve `path`; yield a descriptor of its parent folder, its base name and the resolved path."""
-    try:
-        top = top.resolve(strict=True)
-        real = path.resolve(strict=True)
-    except RuntimeError as problem:  # symlink loop
-        raise ArtifactRefused(f"{path} cannot be resolved: {problem}") from None
+    top = top.resolve(strict=True)
+    real = path.resolve(strict=True)
     if not real.is_relative_to(top) or real == top:
         raise ArtifactRefused(f"{path} leads out of the shared folder {top}: it is not published")
     *folders, name = real.relative_to(top).parts

@@ -773,7 +773,7 @@ def _target(top: Path, path: str) -> str:
     real = top.resolve(strict=True)
     try:
         inside = link.resolve(strict=True).is_relative_to(real)
-    except OSError, RuntimeError:
+    except OSError:
         raise ArtifactRefused(f"{link} is a broken symlink") from None
     if os.path.isabs(target) or not inside:  # noqa: PTH117
         raise ArtifactRefused(

@@ -111,7 +111,7 @@ class Index:
         connection = sqlite3.connect(path, timeout=1.0, isolation_level=None, check_same_thread=False)
         try:
             born = _prepare(connection, path, store)
-        except (sqlite3.DatabaseError, sqlite3.OperationalError) as problem:
+        except sqlite3.DatabaseError as problem:
             connection.close()
             code = sqlite_code(problem)
             if code in SQLITE_DAMAGE or "no such table" in str(problem):

@@ -357,8 +357,7 @@ class Packing:
     def _restore_file(self, record: Record, path: Path) -> StoredFile:
         with open_fd(path, _NEW_FILE, 0o666) as fd:
             self._write_chunks(record, fd)
-            if record.attrs.modified_ns:
-                set_mtime(fd, record.attrs.modified_ns)
+            set_mtime(fd, record.attrs.modified_ns)
             sync_file(fd)
         return StoredFile(
             StoredFileKind.KEPT, path, Signature.of(path.lstat()), record.root, record.chunk_size
