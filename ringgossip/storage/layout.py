@@ -29,6 +29,7 @@ from ringgossip.storage.files.disk import (
     free_bytes,
     require_inodes,
     store_error,
+    store_errors,
     sync_folder,
 )
 from ringgossip.storage.files.folders import remove_all
@@ -111,10 +112,8 @@ class Layout:
     def lock(self) -> IO[bytes]:
         """Lock the store until the returned file is closed; raise `StoreError` naming the current holder."""
         path = self.data / "lock"
-        try:
+        with store_errors(f"{path} cannot be opened"):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        except OSError as problem:
-            raise store_error(problem, f"{path} cannot be opened") from None
         file = os.fdopen(fd, "r+b", buffering=0)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -47,6 +47,7 @@ from ringgossip.storage.files.disk import (
     only,
     remove,
     store_error,
+    store_errors,
 )
 from ringgossip.storage.files.openers import is_on_volume
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
@@ -673,10 +674,8 @@ class Store:
 
     def give_up_repair(self, record: Record, keep: bool) -> None:
         """Delete a damaged replica, or with `keep` move it to damaged/."""
-        try:
+        with store_errors(f"the damaged copy of {record.key.text} cannot be removed"):
             self._holdings.damage.give_up_repair(record, keep)
-        except OSError as problem:
-            raise store_error(problem, f"the damaged copy of {record.key.text} cannot be removed") from None
 
     def sync_seconds(self) -> float:
         """Return how long a sync of this disk takes now. Never blocks."""

@@ -147,6 +147,15 @@ def store_error(problem: OSError, doing: str) -> StoreError:
     return StoreError(f"{doing}: {problem.strerror or problem}")
 
 
+@contextmanager
+def store_errors(doing: str) -> Iterator[None]:
+    """Raise the `store_error` of any `OSError` in the block."""
+    try:
+        yield
+    except OSError as problem:
+        raise store_error(problem, doing) from None
+
+
 def bypass_cache(fd: int) -> None:
     """On FUSE, keep our reads of a file that another program appends to out of the page cache.
 

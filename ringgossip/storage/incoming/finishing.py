@@ -19,7 +19,7 @@ updated in place (`in_place.py`).
 
 import contextlib
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -38,7 +38,7 @@ from ringgossip.storage.files.disk import (
     in_step,
     remove,
     set_mtime,
-    store_error,
+    store_errors,
 )
 from ringgossip.storage.files.folders import set_mtimes
 from ringgossip.storage.files.group_sync import GroupSync
@@ -354,12 +354,8 @@ def _header_of(redo: Partial) -> bytes:
     return bytes(header[: redo.read_back(0, header)])
 
 
-@contextlib.contextmanager
-def _renaming(record: Record) -> Iterator[None]:
-    try:
-        yield
-    except OSError as problem:
-        raise store_error(problem, f"{record.key.text} cannot be made visible") from None
+def _renaming(record: Record) -> contextlib.AbstractContextManager[None]:
+    return store_errors(f"{record.key.text} cannot be made visible")
 
 
 def _put_holdings(database: sqlite3.Connection, rows: list[tables.HoldingRow]) -> None:

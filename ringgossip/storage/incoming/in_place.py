@@ -44,6 +44,7 @@ from ringgossip.storage.files.disk import (
     remove,
     set_mtime,
     store_error,
+    store_errors,
     sync_folder,
     write_at,
     write_changed,
@@ -151,7 +152,7 @@ class InPlace:
         path = holdings.layout.partial / f"{token_hex(8)}.undo{suffix}"
         with partial.donor.file as fd, contextlib.ExitStack() as stack:
             assert isinstance(fd, int)
-            try:
+            with store_errors(f"{old.path} cannot be updated"):
                 with self._leased(record, old, fd):  # Fail before the work below.
                     stack.callback(remove, path)
                 self._verify(old, partial.borrowed)
@@ -165,8 +166,6 @@ class InPlace:
                     if holdings.copies.replace(old, undo):
                         stack.pop_all()
                     old.kind = StoredFileKind.UNDO  # for the threads that are waiting to inspect it
-            except OSError as problem:
-                raise store_error(problem, f"{old.path} cannot be updated") from None
         return new
 
     def take_closed(self, records: Iterable[Record]) -> list[ArtifactKey]:

@@ -41,6 +41,7 @@ from ringgossip.storage.files.disk import (
     set_mtime,
     set_room_aside,
     store_error,
+    store_errors,
     sync_data,
     write_at,
     write_changed,
@@ -155,10 +156,8 @@ class Partial:
     def _open_file(self, known: IdleFile | None, basis: Basis | None, stores_densely: bool) -> None:
         path = self.path
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
-        try:
+        with store_errors(f"{path} cannot be created"):
             fd = os.open(path, flags, 0o666) if basis is None else basis.fd
-        except OSError as problem:
-            raise store_error(problem, f"{path} cannot be created") from None
         self._handle: Handle[AnyFile] = Handle(fd)
         try:
             found = os.fstat(fd)
@@ -220,15 +219,13 @@ class Partial:
 
         complete = path.is_dir() and (remembered is not None or staging_path(path).exists())
         there = known.row.have if known is not None and complete else b""
-        try:
+        with store_errors(f"{path} cannot be created"):
             if not there:
                 remove_all(path)
             listing = remembered[0] if remembered is not None and there else b""
             self.folder = ArrivingFolder(path, self.manifest, listing, keep, older, skipping)
             self._handle = Handle(self.folder)
             self.inode = Signature.of(path.lstat()).inode
-        except OSError as problem:
-            raise store_error(problem, f"{path} cannot be created") from None
         self.moved = bool(there) and known is not None and known.row.inode != self.inode
         self._resume(there)
 
@@ -272,11 +269,9 @@ class Partial:
         """Return the bit set of the chunks that have to arrive next: see `ArrivingFolder.needed_chunks`."""
         if self.folder is None:
             return without(full_set(self.written.length), self.have)
-        try:
+        with store_errors(f"{self.record.key.text} cannot be written"):
             self._check_listing()
             return without(self.folder.needed_chunks(), self.have)
-        except OSError as problem:
-            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
     def handle(self) -> Handle[AnyFile]:
         """Return the open file, for callers that write many chunks at once."""
@@ -404,18 +399,16 @@ class Partial:
         """Copy the borrowed start of a growing file into the file; `verify` hashes them."""
         if self.donor is None or not self.borrowed:
             return
-        try:
-            with self.donor.file as source, self._handle as fd:
-                copy_range(source, 0, self.span(0, self.borrowed.bit_length()), fd, 0)
-        except OSError as problem:
-            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
+        doing = f"{self.record.key.text} cannot be written"
+        with store_errors(doing), self.donor.file as source, self._handle as fd:
+            copy_range(source, 0, self.span(0, self.borrowed.bit_length()), fd, 0)
         with self._lock:
             self.borrowed = 0
 
     def seal(self) -> None:
         """Set the source's modification time and note the signature that the finished copy must keep."""
         modified_ns = self.record.attrs.modified_ns
-        try:
+        with store_errors(f"{self.record.key.text} cannot be written"):
             # Retry applying a folder's listing, in case a full disk prevented it earlier.
             self._check_listing()
             if self.folder is None:
@@ -428,8 +421,6 @@ class Partial:
                 if self.folder.seal(modified_ns):
                     self._unhashed = self.have
                 self.signature = folder_signature(self.path, self.folder.files.listing)
-        except OSError as problem:
-            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
     def _expose_next_write(self) -> None:
         """Make a reader's write show, if a later version may reuse this file without hashing it."""

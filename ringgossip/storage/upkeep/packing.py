@@ -39,7 +39,7 @@ from ringgossip.storage.files.disk import (
     remove,
     rename_into,
     set_mtime,
-    store_error,
+    store_errors,
     sync_folder,
     write_at,
 )
@@ -330,11 +330,8 @@ class Packing:
         with self._history.lock:  # A swap ends first.
             if not self.is_packed(record):
                 return
-        try:
-            with self._unpacking:
-                self._unpack(record)
-        except OSError as problem:
-            raise store_error(problem, f"{record.key.text} cannot be restored from the history") from None
+        with store_errors(f"{record.key.text} cannot be restored from the history"), self._unpacking:
+            self._unpack(record)
 
     def is_packed(self, record: Record) -> bool:
         """Return whether a version is stored as an entry. Never blocks."""
