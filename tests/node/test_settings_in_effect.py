@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -13,7 +14,6 @@ from ringgossip.config import PeerConfig, ShareFolder, load_config
 from ringgossip.content.catalog import Catalog
 from ringgossip.events import CopiesMissing
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.core import NeedLink, Send
 from ringgossip.protocol.settings import rules_of, settings_of
@@ -22,6 +22,7 @@ from ringgossip.simulation.world import World
 from ringgossip.storage.files.disk import Signature
 from ringgossip.wire.messages import GetChunks
 from tests.helpers.artifacts import manifest_of, peer
+from tests.helpers.attempts import attempts_of
 from tests.helpers.cores import core
 from tests.helpers.peers import CLUSTER, make_cluster
 from tests.helpers.puller import Puller
@@ -152,15 +153,15 @@ async def test_min_interval_limits_republishing_of_a_shared_file(
 
     async def publish(batch):
         published.extend(each.name for each in batch)
-        return [(None, SimpleNamespace(metadata={}, evidence=None, snapshot_seconds=0.0, root=bytes(32)))]
+        return [(Mock(), SimpleNamespace(metadata={}, evidence=None, snapshot_seconds=0.0, root=bytes(32)))]
 
     share = ShareFolder(kind="models", folder=tmp_path)
-    folder = SharedFolder(share, publish, None, None, config.min_interval_seconds)  # type: ignore[arg-type]
+    folder = attempts_of(share, publish, min_interval=config.min_interval_seconds)
     now = trio.current_time()
     still = {"a.pth": Signature(10, 5, 5, 1)}
     folder.settling.process_scan(still, now - 6.0)
     assert folder.settling.process_scan(still, now) == ["a.pth"]
-    await folder.attempts.publish(still)
+    await folder.publish(still)
     changed = {"a.pth": Signature(10, 5, 7, 2)}
     assert (
         folder.settling.process_scan(changed, now + 1.0)

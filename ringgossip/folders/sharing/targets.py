@@ -45,7 +45,7 @@ def assign_target(
     signature: Signature,
     settling: Settling,
     entries: Iterable[Settling],
-    records: ShareRecords | None,
+    records: ShareRecords,
     now: float,
 ) -> bool:
     """Set `seen.target` of the pointer `name` from the other `entries`; return whether it has one.
@@ -56,7 +56,7 @@ def assign_target(
     share = settling.share
     seen = settling.seen[name]
     # After a restart, the target of an unchanged pointer may have been deleted or modified.
-    seen.target = None if records is None else records.target_then(share.name_of(name), signature.mtime)
+    seen.target = records.target_then(share.name_of(name), signature.mtime)
     others = _others(settling, entries)
     if seen.target is None and all(entry.scanned_at >= seen.since for entry in others):
         noted = seen.pointer_target

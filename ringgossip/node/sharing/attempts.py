@@ -66,15 +66,15 @@ class Attempts:
     share: ShareFolder
     scanner: Scanner
     settling: Settling
-    entries: Iterable[Settling]  # of all shared folders
+    entries: Iterable[Settling]  # of all shared folders; they find the targets of `after:`
     publish_usual: Publish
     publish_tiny: Publish
     workers: Workers
     emit: Callable[[Event], None]
     min_interval: float  # Minimum seconds between two publications of the same file.
-    records: ShareRecords | None
-    contain: Callable[[str, Exception], None] | None
-    deliveries: Deliveries | None
+    records: ShareRecords
+    contain: Callable[[str, Exception], None]  # gets an unexpected error that aborts a publication
+    deliveries: Deliveries
     sidecars: Sidecars | None
     copies: SharedCopies | None = None  # with `dedupe`
     stray_wals: StrayWals = field(default_factory=StrayWals)
@@ -178,7 +178,7 @@ class Attempts:
         # The program may have begun its next save since the scan. The rest of this one then joins that.
         is_of_a_save = earlier is not None and not KINDS[share.kind].appends
         is_exact = reference or is_folder or is_of_a_save
-        is_leftover = self.records is not None and self.records.is_leftover(share.name_of(name))
+        is_leftover = self.records.is_leftover(share.name_of(name))
         return Publication(
             share.kind,
             share.folder / name,
@@ -189,8 +189,8 @@ class Attempts:
             inside=share.folder,
             preexisting=seen.preexisting,
             is_overwritten=self.settling.is_overwritten(name) or (seen.is_written and is_leftover),
-            is_undated=seen.preexisting and self.records is not None and name in self.records.undated,
-            follows_ns=None if self.records is None else self.records.follows_ns(name),
+            is_undated=seen.preexisting and name in self.records.undated,
+            follows_ns=self.records.follows_ns(name),
             versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
@@ -206,7 +206,7 @@ class Attempts:
     def _expectation(self, name: str, signature: Signature) -> Expectation | None:
         """Return what a model or a folder of arrays is judged by; None for anything else."""
         share = self.share
-        if share.kind not in ("models", "npz") or self.records is None:
+        if share.kind not in ("models", "npz"):
             return None
         artifact = share.name_of(name)
         may_be_overridden = self.records.has_version_of(artifact, self.scanner.modified(name, signature))
@@ -228,7 +228,7 @@ class Attempts:
     def _skip_superseded(self, name: str, signature: Signature) -> bool:
         """With `as:`, skip a file that is older than the source of the current version."""
         share, seen = self.share, self.settling.seen[name]
-        if not share.as_ or self.records is None:
+        if not share.as_:
             return False
         if not self.records.is_superseded(share.name_of(name), self.scanner.modified(name, signature)):
             return False
@@ -243,8 +243,6 @@ class Attempts:
         seen = self.settling.seen[name]
         try:
             paths = dict.fromkeys((self.share.folder / name, self.scanner.top / name, real))
-            if self.deliveries is None:
-                return False
             delivered = [path for path in paths if await self.deliveries.owns(path)]
             if not delivered:
                 files = [path.removeprefix(name) for path in self.scanner.paths_of(name)]
@@ -263,8 +261,7 @@ class Attempts:
         else:
             seen.done, seen.content = signature, self.deliveries.content_at(real)
             seen.busy, seen.evidence = False, Evidence.HASHES
-            if self.records is not None:
-                self.records.delivered(name)
+            self.records.delivered(name)
             if self.copies is not None:
                 self.copies.note_delivered(name)
             self.settling.refused.pop(name, None)
@@ -276,7 +273,7 @@ class Attempts:
         We published `best.pth`, and another trainer's model has since replaced its target. Unless the link is
         published again, readers keep getting the old model under its name. A mirror sends only its own saves.
         """
-        if self.share.kind != "models" or self.share.mirror or self.records is None:
+        if self.share.kind != "models" or self.share.mirror:
             return False
         is_link_to_file = real != self.scanner.top / name and not name.endswith("/")
         return is_link_to_file and self.records.is_counting(name)
@@ -318,13 +315,12 @@ class Attempts:
             if isinstance(outcome, Exception):
                 raise outcome
             published, prepared = outcome
-            if self.records is not None:
-                self.records.published(name, published.record, published.leftover)
-                self.records.backdate(published.record, seen.changed_at)
-                is_touched = published.unchanged and seen.is_written
-                self.records.check_overruled(published.record.name, is_touched=is_touched)
-                is_same_inode = seen.signature.inode == signature.inode  # A scan may have found a later file.
-                seen.is_original = is_same_inode and prepared.root == published.record.root
+            self.records.published(name, published.record, published.leftover)
+            self.records.backdate(published.record, seen.changed_at)
+            is_touched = published.unchanged and seen.is_written
+            self.records.check_overruled(published.record.name, is_touched=is_touched)
+            is_same_inode = seen.signature.inode == signature.inode  # A scan may have found a later file.
+            seen.is_original = is_same_inode and prepared.root == published.record.root
             if self.sidecars is not None and prepared.root == published.record.root:
                 self.sidecars.published(name, signature, published.record)
             seen.done, seen.done_at, seen.had_name_conflict = signature, started, False
@@ -380,12 +376,10 @@ class Attempts:
             text = str(error)
             reason = f"it {text.removeprefix(path)}" if text.startswith(path) else text
             self.settling.refuse(name, signature, reason)
-            if seen.preexisting and self.records is not None:
+            if seen.preexisting:
                 self.records.refused_at_start(name)
             seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         except Exception as error:
-            if self.contain is None:
-                raise
             self.contain(f"the publication of {self.share.folder / name}", error)
             seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         finally:

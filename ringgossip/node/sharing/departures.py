@@ -92,6 +92,7 @@ class Departures:
 
     def __init__(self, attempts: Attempts) -> None:
         self._attempts = attempts
+        self._listed = attempts.records.listed
         self._folder = attempts.share.folder
         self._selection = selection_of(attempts.share)
         self._found: dict[str, Signature] = {}
@@ -193,8 +194,7 @@ class Departures:
         return None
 
     def _is_delivered(self, name: str) -> bool:
-        deliveries = self._attempts.deliveries
-        return deliveries is not None and deliveries.knows(self._attempts.scanner.top / name)
+        return self._attempts.deliveries.knows(self._attempts.scanner.top / name)
 
     def _fate(self, name: str, file: _GameFile, changed: list[str]) -> _Fate:
         if inode_at(f"{self._folder}/{name}") == file.inode:  # Each scan asks this of each file.
@@ -262,9 +262,6 @@ class Departures:
             departure = current
         version = file.version or self._listed(departure.name)
         return departure._replace(version=version, is_in_doubt=is_published)
-
-    def _listed(self, name: str) -> Record | None:
-        return None if self._attempts.records is None else self._attempts.records.listed(name)
 
     def _unresolved(self) -> dict[_Departure, float]:
         return {gone: at for gone, at in self._unpublished.items() if not self._is_continued(gone, at)}

@@ -90,6 +90,6 @@ def _is_newer(name: str, attempts: Attempts) -> bool:
 
     After a restart, an older file that was hashed and never signed would look like one that was rolled back.
     """
-    listed = None if attempts.records is None else attempts.records.listed(name)
+    listed = attempts.records.listed(name)
     modified_ns = attempts.scanner.modified(name, attempts.settling.seen[name].signature)
     return listed is None or listed.attrs.published_at <= modified_ns // 10**6

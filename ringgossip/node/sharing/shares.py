@@ -16,7 +16,6 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.mirror.save_report import guesses, saves_to_json
-from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
@@ -44,7 +43,6 @@ from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.core import Emit
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 _UNATTENDED_POLL = 30.0
@@ -64,7 +62,6 @@ class Shares:
         self.dropped = DroppedFolders(engine)
         self.started = trio.Event()  # until then, `folders` is empty
         self._names: dict[ShareFolder, SharedNames] = {}
-        self._entries: dict[ShareFolder, Settling] = deliveries.shared_entries
         self._folders: dict[ShareFolder, SharedFolder] = {}
         self._trees: dict[Path, tuple[Tree, Workers]] = {}  # each with the thread that scans it
         self._renames: dict[str, RenamedGames] = {}  # by kind
@@ -254,18 +251,14 @@ class Shares:
                 sidecars.listen_to(tree)
         folder = self._folders[share] = SharedFolder(
             share,
+            engine=engine,
             publish=partial(self._publish, readers, share=share),
             publish_tiny=publish_tiny,
             workers=scanners,
-            emit=lambda event: engine.perform([Emit(event)]),
-            min_interval=engine.config.min_interval_seconds,
             names=names,
-            contain=engine.contain,
             skipped=self.skipped,
-            ended=partial(engine.core.query.retired_certificates, engine.core.name),
             deliveries=self._deliveries,
             sidecars=sidecars,
-            others=self._entries.values(),
             tree=tree,
             new_tree=partial(self._new_tree, share.folder, nursery)
             if may_keep_listing(share, engine.config.share)
@@ -274,7 +267,7 @@ class Shares:
             renames=self._renames_of(share, nursery),
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
         )
-        self._entries[share] = folder.settling
+        self._deliveries.shared_entries[share] = folder.settling
         if KINDS[share.kind].has_games and not share.as_:
             engine.events.subscribe(partial(self._publish_if_restored, folder))
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)

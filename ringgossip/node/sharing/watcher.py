@@ -23,7 +23,6 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
-from ringgossip.events import Event
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.mirror.truncated_shards import truncated_shards
@@ -37,6 +36,7 @@ from ringgossip.folders.sharing.touches import Touches
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import PublishBacklog
 from ringgossip.node.sharing.dedupe import SharedCopies
@@ -67,6 +67,7 @@ from ringgossip.node.sharing.skipped import (
     Skipped,
 )
 from ringgossip.node.sharing.tree import Tree
+from ringgossip.protocol.core import Emit
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
@@ -81,53 +82,46 @@ class SharedFolder:
     def __init__(
         self,
         share: ShareFolder,
+        *,
+        engine: Engine,
         publish: Publish,
+        publish_tiny: Publish,
         workers: Workers,
-        emit: Callable[[Event], None],
-        min_interval: float = 0.0,
-        names: SharedNames | None = None,
-        contain: Callable[[str, Exception], None] | None = None,
-        skipped: Skipped | None = None,
-        ended: Callable[[], object] = lambda: None,
-        publish_tiny: Publish | None = None,
-        deliveries: Deliveries | None = None,
-        sidecars: Sidecars | None = None,
-        others: Iterable[Settling] = (),
-        tree: Tree | None = None,
-        copies: SharedCopies | None = None,
-        renames: RenamedGames | None = None,
-        new_tree: Callable[[], Tree] | None = None,
-        previews: FolderPreviews | None = None,
+        names: SharedNames,
+        skipped: Skipped,
+        deliveries: Deliveries,
+        sidecars: Sidecars | None,
+        tree: Tree | None,
+        copies: SharedCopies | None,
+        renames: RenamedGames | None,
+        new_tree: Callable[[], Tree] | None,
+        previews: FolderPreviews | None,
     ) -> None:
-        """`contain` receives any unexpected exception that aborts the publication of a file.
+        """`skipped` records the files that are not published.
 
-        `skipped` records the files that are not published. When the result of `ended()` changes (earlier
-        credentials of this node were revoked), what they published is void and the folder is rescanned as at
-        startup. `publish_tiny` publishes tiny files, so that they never wait behind large ones. What
-        `deliveries` put into the folder is not published, and `sidecars` is notified of each published file.
-        The targets of `after:` are found by the `others` that share the same folder. With a `tree`, scans
-        are partial, and `workers` must be the one thread that all its entries use. A mirror calls `new_tree`
-        once it has many files.
+        `publish_tiny` publishes tiny files, so that they never wait behind large ones. What `deliveries` put
+        into the folder is not published, and `sidecars` is notified of each published file. With a `tree`,
+        scans are partial, and `workers` must be the one thread that all its entries use. A mirror calls
+        `new_tree` once it has many files.
         """
+        records = names.records
         self.share = share
         self.scanner = Scanner(share, deliveries, sidecars)
         self.settling = Settling(share, self.scanner)
-        listed = tuple if names is None else names.records.mirrored
-        node = "" if names is None else names.records.node
-        self.saves = Saves(self.settling, listed, node) if share.sends_saves else None
+        self.saves = Saves(self.settling, records.mirrored, records.node) if share.sends_saves else None
         self._share_saves = ShareSaves(self.settling)
         self.attempts = Attempts(
             share=share,
             scanner=self.scanner,
             settling=self.settling,
-            entries=others,
+            entries=deliveries.shared_entries.values(),
             publish_usual=publish,
-            publish_tiny=publish_tiny or publish,
+            publish_tiny=publish_tiny,
             workers=workers,
-            emit=emit,
-            min_interval=min_interval,
-            records=None if names is None else names.records,
-            contain=contain,
+            emit=lambda event: engine.perform([Emit(event)]),
+            min_interval=engine.config.min_interval_seconds,
+            records=records,
+            contain=engine.contain,
             deliveries=deliveries,
             sidecars=sidecars,
             copies=copies,
@@ -135,16 +129,17 @@ class SharedFolder:
         self.departures = Departures(self.attempts)
         self._sidecars = sidecars
         self._copies = copies
-        self._ended = ended
+        # If earlier credentials of this node are revoked, what they published is void. The folder is then
+        # rescanned as at startup.
+        self._ended = partial(engine.core.query.retired_certificates, engine.core.name)
         self._workers = workers
         self._names = names
-        lookups = () if names is None else (names.records.listed, names.records.has_ended)
-        self._completion = Completion(share, *lookups)
-        self.scanner.folders.in_pieces = () if names is None else names.records.in_pieces()
-        self.scanner.folders.stay_whole = set() if names is None else names.records.whole_folders()
-        self.scanner.folders.links = {} if names is None else names.records.links()
+        self._completion = Completion(share, records.listed, records.has_ended)
+        self.scanner.folders.in_pieces = records.in_pieces()
+        self.scanner.folders.stay_whole = records.whole_folders()
+        self.scanner.folders.links = records.links()
         self._completion.restore(self.scanner.folders.stay_whole)
-        self._skipped = skipped or Skipped()
+        self._skipped = skipped
         self._unreadable: dict[str, str] = {}  # what the last scan found but had to skip, with the reasons
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
@@ -195,7 +190,7 @@ class SharedFolder:
 
     async def _run(self, nursery: trio.Nursery) -> None:
         ended, is_first, poll_at = self._ended(), True, -math.inf
-        is_far_ahead = (lambda: False) if self._names is None else self._names.records.is_far_ahead
+        is_far_ahead = self._names.records.is_far_ahead
         backlog = PublishBacklog(self.settling, nursery, self.attempts.publish, is_far_ahead, self._copies)
         while True:
             started = trio.current_time()
@@ -249,7 +244,7 @@ class SharedFolder:
     ) -> list[str]:
         """Hand a scan's finished files to the backlog; return the listed names that the scan lacks."""
         settling, names, found = self.settling, self._names, scan.found
-        if names is not None and KINDS[self.share.kind].has_games:
+        if KINDS[self.share.kind].has_games:
             gone = [name for name in settling.seen if name not in found] if scan.gone is None else scan.gone
             if self._copies is not None:
                 self._copies.scanned(settling, found, gone)
@@ -257,7 +252,7 @@ class SharedFolder:
                 await self.renames.scanned(settling, found, gone, self._workers)
         began = clock.monotonic()
         backlog.take_back(found, scan.gone or ())
-        absent = [] if names is None else names.absences.scanned(settling, found, scan.gone)
+        absent = names.absences.scanned(settling, found, scan.gone)
         settling.unfinished = self._unfinished(scan) | self._split_misjudged()
         for name in self.scanner.still_saving:
             settling.restart_settle_time(name, now)
@@ -273,10 +268,9 @@ class SharedFolder:
         settling, folder = self.settling, self.share.folder
         if self.share.after:
             note_targets(settling, self.attempts.entries)
-        if self._names is not None:
-            self._names.scanned(settling, nursery)
-            if not self.share.mirror and scan.error is None:
-                self._names.withdraw_markers(scan.gone or (), nursery)
+        self._names.scanned(settling, nursery)
+        if not self.share.mirror and scan.error is None:
+            self._names.withdraw_markers(scan.gone or (), nursery)
         skipped = dict(nsmallest(MAX_SKIPPED, scan.skipped.items()))
         skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._truncated() | self._lone_wals()
         self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
@@ -285,7 +279,7 @@ class SharedFolder:
             chain(unfinished.items(), self._kept_here().items(), self.scanner.left_out.items()), MAX_LISTED
         )
         self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
-        if self._names is not None and scan.error is None:
+        if scan.error is None:
             await self._names.follow_deletions(settling, absent, self._workers, self.saves, scan.found)
 
     def _kept_here(self) -> dict[str, str]:
@@ -306,7 +300,7 @@ class SharedFolder:
     def _leave_out_aliases(self, scan: Scan) -> None:
         """A link such as `latest.db` would double games. One that is listed may have readers, so it stays."""
         for link, target in self.scanner.odd.aliases.items():
-            if self._names is None or self._names.records.listed(link) is None:
+            if self._names.records.listed(link) is None:
                 scan.found.pop(link, None)
                 if scan.gone is not None:
                     scan.gone.append(link)
@@ -329,7 +323,7 @@ class SharedFolder:
         being_read = {wal.inode for wal in self.attempts.stray_wals.by_name.values()}
         reasons = {}
         for name, wal in islice(self.scanner.odd.lone_wals.items(), MAX_SKIPPED):
-            record = None if self._names is None else self._names.records.listed(name)
+            record = self._names.records.listed(name)
             if wal.inode not in being_read and (record is None or record.attrs.modified_ns < wal.mtime):
                 reasons[f"{name}-wal"] = (
                     "it may have the last games of a database that was renamed or deleted while it was open"
@@ -338,8 +332,6 @@ class SharedFolder:
 
     def _truncated(self) -> dict[str, str]:
         """Return name -> reason for the published databases that are empty now. Logs are rotated that way."""
-        if self._names is None:
-            return {}
         records = filter(
             None, map(self._names.records.listed, islice(reversed(self.scanner.odd.empty), MAX_SKIPPED))
         )
@@ -357,7 +349,7 @@ class SharedFolder:
 
     def _is_idle(self) -> bool:
         """Return whether the next scan would have nothing to do, unless an event comes first."""
-        if self._names is not None and self._names.mirror.may_hold_space:
+        if self._names.mirror.may_hold_space:
             return False  # Deletions wait for timers and for copies.
         return bool(self._scans.idle_seconds()) and not (self._scan_now.is_set() or self.settling.needs_scans)
 
@@ -420,13 +412,13 @@ class SharedFolder:
 
     def _unfinished(self, scan: Scan) -> dict[str, str]:
         folders = self._completion.scanned(self.scanner.folders.found, self.settling.seen)
-        if self._names is None or not self.share.mirrors_models:
+        if not self.share.mirrors_models:
             return folders
         return folders | truncated_shards(scan.found, scan.gone, self.settling.seen, self._names.records)
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""
-        if self._names is None or self.share.folders is not None:
+        if self.share.folders is not None:
             return {}
         folders = self.scanner.folders
         records = self._names.records
@@ -489,8 +481,7 @@ class SharedFolder:
         names = {*self.settling.unpublished(pending, began), *refused, *unreadable}
         # A writer that was killed leaves its last rows there.
         names.update(name for name, why in self.scanner.left_out.items() if why == DUCKDB_WAL)
-        if self._names is not None:
-            names.update(self._names.records.unpublished_leftovers())
+        names.update(self._names.records.unpublished_leftovers())
         return [*(self.share.folder / name for name in names), *self.departures.stranded()]
 
     async def _confirm_copies(self, names: Iterable[str]) -> list[str]:
@@ -543,7 +534,7 @@ class SharedFolder:
 
     async def deletions_judged(self) -> None:
         """Wait until a mirror has ended those of its deleted names that are replaced by now."""
-        if self._names is None or not self.share.mirror:
+        if not self.share.mirror:
             return
         mirror = self._names.mirror
         began = trio.current_time()
@@ -554,7 +545,7 @@ class SharedFolder:
 
     async def end_replaced(self) -> None:
         """Let a mirror judge its deleted names now, if it has any."""
-        if self.share.mirror and self._names is not None and self._names.mirror.may_hold_space:
+        if self.share.mirror and self._names.mirror.may_hold_space:
             await self.next_scan()
 
     def truncated_names(self) -> dict[str, str]:
@@ -578,15 +569,15 @@ class SharedFolder:
 
     def last_good(self) -> list[Record]:
         """Return the checkpoints that were deleted for a save which was then interrupted."""
-        return [] if self._names is None else self._names.mirror.last_good
+        return self._names.mirror.last_good
 
     def needs_copy(self, record: Record) -> bool:
         """Return whether a job on several machines may need our copy of a deleted file."""
-        return self._names is not None and record in self._names.mirror.needed_by_job
+        return record in self._names.mirror.needed_by_job
 
     def expirable(self) -> list[Record]:
         """Return what the command `expire` ends."""
-        return [] if self._names is None else self._names.absences.expirable(trio.current_time())
+        return self._names.absences.expirable(trio.current_time())
 
     async def send(self, name: str, deadline: float) -> None:
         """Publish a file that the peer itself has written, with all else that is finished."""
@@ -602,9 +593,9 @@ class SharedFolder:
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""
-        if self._names is not None and KINDS[self.share.kind].has_games:
+        if KINDS[self.share.kind].has_games:
             await self._names.first_scan_of_games(self.settling, found, now)
-        elif self._names is not None:
+        else:
             done = await self._names.first_scan(self.settling, found, now)
             for name in done:
                 self._names.records.check_overruled(name)

@@ -11,30 +11,31 @@ from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.folders.sharing.settling import ScanFindings, Settling
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.storage.files.openers import has_leases
 
 
-def shared_folder(kind: str = "models") -> SharedFolder:
-    return SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, None)
+def settling_of(kind: str = "models", folder: Path = Path("/shared"), match: str = "*") -> Settling:
+    share = ShareFolder(kind=kind, folder=folder, match=match)
+    return Settling(share, Scanner(share))
 
 
 def test_unchanged_file_is_published_after_the_settle_time() -> None:
-    folder = shared_folder()
+    settling = settling_of()
     growing, still = {"a.pth": Signature(10, 5, 5, 1)}, {"a.pth": Signature(20, 6, 6, 1)}
-    assert folder.settling.process_scan(growing, 0.0) == []
-    assert folder.settling.process_scan(still, 4.0) == []
-    assert folder.settling.process_scan(still, 8.9) == []
-    assert folder.settling.process_scan(still, 9.0) == ["a.pth"]
+    assert settling.process_scan(growing, 0.0) == []
+    assert settling.process_scan(still, 4.0) == []
+    assert settling.process_scan(still, 8.9) == []
+    assert settling.process_scan(still, 9.0) == ["a.pth"]
 
 
 def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
     tmp_path: Path,
 ) -> None:
-    folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
+    settling = settling_of("models", tmp_path, "*.pth")
 
     def look(now: float) -> list[str]:
-        return folder.settling.process_scan(folder.scanner.scan(folder.settling.seen)[0], now)
+        return settling.process_scan(settling.scanner.scan(settling.seen)[0], now)
 
     (tmp_path / "written.pth").write_bytes(b"half")
     (tmp_path / "whole.tmp").write_bytes(b"all")
@@ -50,14 +51,14 @@ def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
 
 @pytest.mark.linux
 def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path) -> None:
-    folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
+    settling = settling_of("models", tmp_path, "*.pth")
     path, temporary = tmp_path / "a.pth", tmp_path / "a.tmp"
 
     def two_scans() -> list[str]:
         # As if the rename had come within the clock tick of the last write: ctime is not after mtime.
         os.utime(path, (2**32, 2**32))
-        scans = (folder.scanner.scan(folder.settling.seen)[0] for _ in range(2))
-        return [name for found in scans for name in folder.settling.process_scan(found, 0.0)]
+        scans = (settling.scanner.scan(settling.seen)[0] for _ in range(2))
+        return [name for found in scans for name in settling.process_scan(found, 0.0)]
 
     path.write_bytes(b"first")
     assert two_scans() == []
@@ -74,41 +75,37 @@ def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path)
 
 
 def test_published_file_is_published_again_only_when_it_changes() -> None:
-    folder = shared_folder()
+    settling = settling_of()
     first, second = {"a.pth": Signature(10, 5, 6, 1)}, {"a.pth": Signature(10, 5, 7, 2)}
-    folder.settling.process_scan(first, 0.0)
-    assert folder.settling.process_scan(first, 5.0) == ["a.pth"]
-    folder.settling.seen["a.pth"].done = first["a.pth"]
-    assert folder.settling.process_scan(first, 100.0) == []
-    assert folder.settling.process_scan(second, 101.0) == []
-    assert folder.settling.process_scan(second, 106.0) == ["a.pth"]
+    settling.process_scan(first, 0.0)
+    assert settling.process_scan(first, 5.0) == ["a.pth"]
+    settling.seen["a.pth"].done = first["a.pth"]
+    assert settling.process_scan(first, 100.0) == []
+    assert settling.process_scan(second, 101.0) == []
+    assert settling.process_scan(second, 106.0) == ["a.pth"]
 
 
 def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
-    folder = shared_folder("games")
+    settling = settling_of("games")
     before, after = (
         {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(7, 5, 5, 2))},
         {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(9, 6, 6, 2))},
     )
-    assert folder.settling.process_scan(before, 0.0) == ["games.db"]
-    folder.settling.seen["games.db"].done = before["games.db"]
-    assert folder.settling.process_scan(before, 1.0) == []
-    assert folder.settling.process_scan(after, 2.0) == ["games.db"]
+    assert settling.process_scan(before, 0.0) == ["games.db"]
+    settling.seen["games.db"].done = before["games.db"]
+    assert settling.process_scan(before, 1.0) == []
+    assert settling.process_scan(after, 2.0) == ["games.db"]
 
 
 @pytest.mark.parametrize("kind", ["models", "files"])
 def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
-    folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
-    ready = [
-        folder.settling.process_scan({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)
-    ]
-    assert (ready[-1], list(folder.settling.skipped(9))) == (
-        (["log"], []) if kind == "files" else ([], ["log"])
-    )
+    settling = settling_of(kind)
+    ready = [settling.process_scan({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)]
+    assert (ready[-1], list(settling.skipped(9))) == ((["log"], []) if kind == "files" else ([], ["log"]))
 
 
 def test_file_that_the_store_called_unfinished_is_not_read_again_until_it_changes() -> None:
-    settling = shared_folder("files").settling
+    settling = settling_of("files")
     rewritten = {"log": Signature(20, 6, 6, 1)}
     settling.process_scan({"log": Signature(10, 5, 5, 1)}, 0.0)
     assert settling.process_scan(rewritten, 10.0) == ["log"]

@@ -8,11 +8,12 @@ import pytest
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
+from ringgossip.folders.sharing.settling import Settling
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.unmatched import by_folder
-from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import checkpoint, tree, write
 from tests.helpers.waiting import until_async
@@ -25,12 +26,13 @@ class Watched:
 
     def __init__(self, top: Path, match: str = "*") -> None:
         share = ShareFolder(kind="models", folder=top, match=match, folders=True, settle_seconds=5)
-        self.folder = SharedFolder(share, None, None, None)
+        self.scanner = Scanner(share)
+        self.settling = Settling(share, self.scanner)
         self.skipped: dict[str, str] = {}
 
     def ready(self, now: float) -> list[str]:
-        found, self.skipped = self.folder.scanner.scan(self.folder.settling.seen)
-        return self.folder.settling.process_scan(found, now)
+        found, self.skipped = self.scanner.scan(self.settling.seen)
+        return self.settling.process_scan(found, now)
 
 
 def test_folder_is_finished_after_the_settle_time(tmp_path: Path) -> None:
@@ -94,7 +96,7 @@ def test_matching_folders_are_found_and_invalid_ones_reported(tmp_path: Path) ->
     assert watched.ready(5) == ["runs/a/checkpoint-1/"]
     assert list(watched.skipped) == ["runs/b/checkpoint-2/"]
     assert "leads out of the folder" in watched.skipped["runs/b/checkpoint-2/"]
-    assert by_folder([watched.folder.share]) == []
+    assert by_folder([watched.settling.share]) == []
     with pytest.raises(UsageError, match="one by one"):
         ShareFolder(kind="games", folder=tmp_path, folders=True)
 

@@ -19,7 +19,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.node.sharing import watcher
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.node.sharing.scanner import Scanner
 from tests.helpers.waiting import TIMEOUT, until_async
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
@@ -148,11 +148,12 @@ RENAMED = Signature(10, 1, 3, 77)
     ],
 )
 def test_what_counts_as_a_rename(kind: str, scans: list[dict[str, Any]], pending: dict[str, str]) -> None:
-    folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared"), settle_seconds=0), None, None, None)
+    share = ShareFolder(kind=kind, folder=Path("/shared"), settle_seconds=0)
+    settling = Settling(share, Scanner(share))
     for now, found in enumerate(scans):
-        for name in folder.settling.process_scan(found, now):
-            folder.settling.seen[name].done = found[name]
-    assert folder.settling.renames.pending == pending
+        for name in settling.process_scan(found, now):
+            settling.seen[name].done = found[name]
+    assert settling.renames.pending == pending
 
 
 @pytest.mark.trio

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -20,22 +21,23 @@ from ringgossip.content.record import VersionAttributes
 from ringgossip.errors import CredentialsError, OperationFailed, SnapshotPostponed, StoreError
 from ringgossip.events import ArtifactCompleted
 from ringgossip.folders.sharing.reading import PassNotDue
-from ringgossip.folders.sharing.settling import PublishedFile
+from ringgossip.folders.sharing.settling import PublishedFile, Settling
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import OwnNames, Postponed
 from ringgossip.node.sharing import attempts
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
 from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import by_folder
-from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.store import Store
 from tests.helpers.artifacts import CLUSTER, Origin, manifest_of
+from tests.helpers.attempts import attempts_of
 from tests.helpers.facts import Saying
 from tests.helpers.games import create_games_db
 from tests.helpers.waiting import TIMEOUT, until_async
@@ -55,7 +57,7 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
         (
-            None,
+            Mock(),
             SimpleNamespace(
                 warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"", metadata={}
             ),
@@ -70,15 +72,15 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
         await trio.sleep(30.0)
         return [results.pop(0)]
 
-    folder = SharedFolder(ShareFolder(kind="games", folder=Path("/shared")), publish, None, lambda _: None)
+    folder = attempts_of(ShareFolder(kind="games", folder=Path("/shared")), publish)
     now = trio.current_time()
     for number, rest in enumerate((2.25, 30.0, 210.0)):
         look = {"games.db": Signature(number, 0, 0, 0)}
         assert folder.settling.process_scan(look, now) == ["games.db"]
-        await folder.attempts.publish(look)
+        await folder.publish(look)
         again, now = {"games.db": Signature(number + 1, 0, 0, 0)}, trio.current_time() + rest
         if folder.settling.process_scan(again, now - 0.2):  # in case the followed pages suffice
-            await folder.attempts.publish(again)
+            await folder.publish(again)
         assert len(results) == 2 - number
         assert folder.settling.process_scan(again, now - 0.1) == []
 
@@ -92,10 +94,10 @@ async def test_cooldown_of_a_voided_pass_follows_its_cost(autojump_clock) -> Non
         await trio.sleep(30.0)
         return [voided]
 
-    folder = SharedFolder(ShareFolder(kind="games", folder=Path("/shared")), publish, None, lambda _: None)
+    folder = attempts_of(ShareFolder(kind="games", folder=Path("/shared")), publish)
     scan = {"games.db": Signature(1, 0, 0, 0)}
     folder.settling.process_scan(scan, trio.current_time())
-    await folder.attempts.publish(scan)
+    await folder.publish(scan)
     pacer = folder.settling.pacers["games.db"]
     assert [pacer.may_pass(trio.current_time() + later) for later in (2.2, 2.3)] == [False, True]
 
@@ -106,9 +108,9 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
         return [Postponed("models a.pth was not published", reason="the token has expired")]
 
     events, look = [], {"a.pth": Signature(1, 1, 1, 1)}
-    folder = SharedFolder(ShareFolder(kind="models", folder=Path("/shared")), publish, None, events.append)
+    folder = attempts_of(ShareFolder(kind="models", folder=Path("/shared")), publish, events.append)
     folder.settling.process_scan(look, trio.current_time())
-    await folder.attempts.publish(look)
+    await folder.publish(look)
     assert (events, folder.settling.refused) == ([], {"a.pth": "the token has expired"})
     assert folder.settling.process_scan(look, trio.current_time() + 10) == ["a.pth"]
 
@@ -454,7 +456,7 @@ async def names(
     core, pools = SimpleNamespace(query=query, name="alice"), SimpleNamespace(index=Index())
     records = SharedNames(share, SimpleNamespace(core=core, pools=pools, store=store), None)
     found = {"a.pth": look, "b.pth": look}
-    return list(await records.first_scan(SharedFolder(share, None, None, None).settling, found, 0.0))
+    return list(await records.first_scan(Settling(share, Scanner(share)), found, 0.0))
 
 
 @pytest.mark.trio
