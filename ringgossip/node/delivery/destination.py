@@ -42,6 +42,7 @@ from ringgossip.node.delivery.orders import Job, Orders
 from ringgossip.node.delivery.prefixes import Prefixes
 from ringgossip.node.engine import Engine
 from ringgossip.node.succession.succession import Succession
+from ringgossip.node.tasks import InTurns
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.core import Emit
@@ -64,25 +65,7 @@ _OLDER_SECONDS: Final = 2.0  # between two searches for earlier versions of the 
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
 _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
-_PER_TURN: Final = 250  # paths that are handled before other tasks run
 MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
-
-
-class _InTurns[T]:
-    """Iterates, and lets other tasks run in between. Without that, the members would take us for lost."""
-
-    def __init__(self, items: Iterable[T]) -> None:
-        self._items = enumerate(items, 1)
-
-    def __aiter__(self) -> _InTurns[T]:
-        return self
-
-    async def __anext__(self) -> T:
-        for number, item in self._items:
-            if number % _PER_TURN == 0:
-                await trio.lowlevel.checkpoint()
-            return item
-        raise StopAsyncIteration
 
 
 class _Retry(NamedTuple):
@@ -296,7 +279,7 @@ class Destination:
         self._wake.set()
         for slot in self._pending:
             self.planner.mark(slot)
-        async for key in _InTurns(self.planner.all_keys(left_out)):
+        async for key in InTurns(self.planner.all_keys(left_out)):
             self.mark(key)
 
     def _links_to_replicas(self, files: DeliveryFolder) -> dict[ArtifactKey, str]:
@@ -431,7 +414,7 @@ class Destination:
 
     async def _remove_misplaced(self, files: DeliveryFolder) -> None:
         """Remove what was delivered by other rules, or programs would find it twice."""
-        async for path, entry in _InTurns(list(files.ledger.entries.items())):
+        async for path, entry in InTurns(list(files.ledger.entries.items())):
             if not entry.subject and self._is_misplaced(path, entry):
                 try:
                     await self._thread.call(partial(files.remove, path))
@@ -483,9 +466,9 @@ class Destination:
             outcomes = await self._thread.call(partial(self._carry_out, files, jobs)) if jobs else []
         except Exception as error:
             outcomes = [error] * len(jobs)
-        async for turn, outcome in _InTurns(zip(batch, outcomes, strict=True)):
+        async for turn, outcome in InTurns(zip(batch, outcomes, strict=True)):
             self._note_outcome(turn, outcome)
-        async for turn in _InTurns(batch):
+        async for turn in InTurns(batch):
             await self._end(files, turn)
         self._announcer.in_progress = []
         self.batch_ended.set()
@@ -521,7 +504,7 @@ class Destination:
     async def _rest_of_swap(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
         turns = []
         with self.planner.planning_swap():
-            async for slot in _InTurns(other for other in first.swap if other != first.slot):
+            async for slot in InTurns(other for other in first.swap if other != first.slot):
                 self.planner.schedule(slot)
                 turn = await self._begin(files, slot)
                 if turn.job is None:

@@ -24,6 +24,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.queue.inbox import QueueInbox
+from ringgossip.node.tasks import first_result
 from ringgossip.problems import THROUGH_ANOTHER_MEMBER
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
@@ -70,23 +71,9 @@ class WaitForArrival:
 
     async def run(self) -> Arrived | LocatedVersion:
         """Return `Arrived` if the copy is verified, `LocatedVersion` if it changed. Raises `TimedOut`."""
-        outcomes: list[Arrived | LocatedVersion | Exception] = []
-
-        async def compete(wait: Callable[[], Awaitable[Arrived | LocatedVersion]]) -> None:
-            try:
-                outcomes.append(await wait())
-            except Exception as error:  # The nursery would wrap it in a group.
-                outcomes.append(error)
-            nursery.cancel_scope.cancel()
-
         if not self._folders or not KINDS[self._request.kind].live:
             return await self._until_verified()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(compete, self._until_verified)
-            nursery.start_soon(compete, self._until_beyond_repair)
-        if isinstance(outcomes[0], Exception):
-            raise outcomes[0]
-        return outcomes[0]
+        return await first_result(self._until_verified, self._until_beyond_repair)
 
     async def _until_verified(self) -> Arrived | LocatedVersion:
         try:

@@ -11,6 +11,7 @@ from ringgossip.folders.delivery.shown import Standing
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
+from ringgossip.node.tasks import first_result
 from ringgossip.protocol.status.run import HISTORY_STEP, Reader
 from ringgossip.wire.messages import HISTORY_POINTS
 
@@ -45,7 +46,7 @@ class Readers:
             is_behind = any(row.saves_behind for row in self.refresh())
             await trio.sleep(max(_MIN_PAUSE, (time.thread_time() - began) / _MAX_SHARE))
             if not is_behind:
-                await _wait_for_any(changes)
+                await first_result(*(change.wait for change in changes))
 
     def refresh(self) -> list[Reader]:
         """Give the core a row for each folder and kind with checkpoints, and return those."""
@@ -90,13 +91,3 @@ class Readers:
         steps = range(max(min(peaks), step - HISTORY_POINTS + 1), step + 1)
         self._peaks[key] = {at: peaks.get(at, 0) for at in steps}
         return tuple(self._peaks[key].values())
-
-
-async def _wait_for_any(events: list[trio.Event]) -> None:
-    async def wait(event: trio.Event) -> None:
-        await event.wait()
-        nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        for event in events:
-            nursery.start_soon(wait, event)

@@ -28,6 +28,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.engine import Engine
+from ringgossip.node.tasks import InTurns
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.membership.node_metadata import JUDGING
 from ringgossip.storage.index.copy_rows import content_state
@@ -37,7 +38,6 @@ _POLL: Final = 0.1
 _LOSS_POLL: Final = 2.0
 _PLEDGE_POLL: Final = 0.02
 _PLEDGED_AT_ONCE: Final = 2000  # More would delay the drain of the last games.
-_BATCH: Final = 256  # Yield to other tasks after this many files.
 
 
 class SharedCopies:
@@ -106,9 +106,7 @@ class SharedCopies:
             load = partial(self._rows.below, self._folder)
             self._copies.remembered = await self._engine.pools.index.call(load)
         self._is_loaded.set()
-        for number, (name, signature) in enumerate(found.items(), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for name, signature in InTurns(found.items()):
             copy, seen = self._copies.known(name), settling.seen.get(name)
             if copy is not None and copy.state == signature.pack() and signature.tick == FINE_TICK:
                 content = Target.of(self._share.kind, name, copy.root.hex())
@@ -282,9 +280,7 @@ class SharedCopies:
             scan()
 
         announced = []
-        for number, (name, versions) in enumerate((await self._equal_versions(names)).items(), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for name, versions in InTurns((await self._equal_versions(names)).items()):
             self.rejected.discard(name)
             if self._copies.is_rejected(versions):
                 self.rejected.add(name)
@@ -306,9 +302,7 @@ class SharedCopies:
     async def _equal_versions(self, names: Iterable[str]) -> dict[str, list[Record]]:
         """Return the copies among these files, each with the known versions that it equals."""
         found = {}
-        for number, name in enumerate(list(names), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for name in InTurns(list(names)):
             if (copy := self._copies.known(name)) is None:
                 continue
             versions = found[name] = self._copies.equal_to(name, copy.root)

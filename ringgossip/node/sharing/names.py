@@ -28,10 +28,10 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.preexisting_files import undated
 from ringgossip.node.sharing.selection import is_one_version, selection_of
+from ringgossip.node.tasks import InTurns
 from ringgossip.storage.files.folders import folder_signature
 from ringgossip.storage.published.sources import is_missing
 
-_BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
 _WITHDRAW_TIMEOUT: Final = 60.0
 _RETRY: Final = 0.5
 _SURVEY_SECONDS: Final = 10.0  # between two searches for names that were left behind
@@ -74,9 +74,7 @@ class SharedNames:
             await self._end_lone_metadata(found)
             with suppress(StoreError):  # Then every file is read and published as usual.
                 sources = await index.call(partial(store.published_sources, share.kind, folder))
-        for number, (name, source) in enumerate(sources.items(), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for name, source in InTurns(sources.items()):
             signature = found.get(name)
             if signature and (
                 signature == source.signature or await self._lacks_only_excluded(settling, name, source)
@@ -121,9 +119,7 @@ class SharedNames:
             with suppress(StoreError):  # Then every file is compared as usual.
                 find = partial(store.unchanged_games, share.kind, share.folder.absolute(), found)
                 sources = await self._engine.pools.index.call(find)
-        for number, (name, source) in enumerate(sources.items(), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for name, source in InTurns(sources.items()):
             self.records.found_unchanged(settling, name, source, store.has_small_snapshot, now)
 
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:

@@ -42,6 +42,7 @@ from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.game_files import Inodes, Loss, inodes_in, loss_of
 from ringgossip.node.sharing.old_names import OldNames, Rename
 from ringgossip.node.sharing.same_games import compare, fingerprints
+from ringgossip.node.tasks import InTurns
 from ringgossip.problems import Problem, problem
 from ringgossip.storage.index.lost_files import LostFile
 
@@ -194,9 +195,7 @@ class RenamedGames:
         searches = await self._confirm_losses()
         # A renamed file is claimed by its own old name before an equal, deleted one can claim it.
         for attempt in (self._try_same_file, self._try_copies):
-            for number, (search, loss) in enumerate(searches, 1):
-                if number % _BATCH == 0:
-                    await trio.lowlevel.checkpoint()
+            async for search, loss in InTurns(searches):
                 if self._searches.get(loss.record.name) is search:
                     await attempt(search, loss)
         self._give_up(searches, published_until)
@@ -215,9 +214,7 @@ class RenamedGames:
         with suppress(StoreError):
             rows = await self._thread.call(partial(self._rows.of_kind, self._kind))
         now = trio.current_time()
-        for number, record in enumerate(list(self._query.listed(self._kind)), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for record in InTurns(list(self._query.listed(self._kind))):
             name = record.name
             if record.origin != self._engine.core.name or record.attrs.renamed or self._path_of(name):
                 continue
@@ -239,9 +236,7 @@ class RenamedGames:
     async def _confirm_losses(self) -> list[tuple[_RenameSearch, Loss]]:
         """Drop the searches of names that have their files; return those of the others that can go on."""
         ready, unconfirmed = [], {}
-        for number, (name, search) in enumerate(list(self._searches.items()), 1):
-            if number % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
+        async for name, search in InTurns(list(self._searches.items())):
             # A file may be rotated between its snapshot and the signing, which waits after a start.
             if self._searches.get(name) is not search or self._is_being_published(name):
                 continue

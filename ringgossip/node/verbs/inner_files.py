@@ -1,12 +1,14 @@
 """`wait` for a path like `best-0.9/model.pt`, of which the file or its folder may be the artifact."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import trio
 
 from ringgossip.content.order import folders_above
 from ringgossip.errors import OperationFailed
+from ringgossip.node.tasks import first_result
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import WaitRequest
@@ -20,7 +22,6 @@ async def wait_inside_folders(
 ) -> Artifact:
     """Return the file's artifact; or that of a folder above it, with the path of the file."""
     deadline = trio.current_time() + request.timeout
-    outcomes: list[Artifact | Exception] = []
 
     def is_listed(name: str) -> bool:
         return query.latest(request.kind, name) is not None
@@ -36,24 +37,16 @@ async def wait_inside_folders(
                 return folder
         return None
 
-    async def wait_for_file() -> None:
-        try:
-            outcomes.append(await wait(request))
-        except Exception as error:  # The nursery would wrap it in a group.
-            outcomes.append(error)
-        nursery.cancel_scope.cancel()
+    async def wait_for_folder() -> str:
+        while (folder := known_folder()) is None:
+            await trio.sleep(_POLL)
+        return folder
 
     if (folder := known_folder()) is None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait_for_file)
-            while (folder := known_folder()) is None:
-                await trio.sleep(_POLL)
-            nursery.cancel_scope.cancel()
-    for outcome in outcomes:
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
-    assert folder is not None
+        found: Artifact | str = await first_result(partial(wait, request), wait_for_folder)
+        if not isinstance(found, str):
+            return found
+        folder = found
     whole = await wait(request._replace(name=folder, timeout=max(0.0, deadline - trio.current_time())))
     inner = request.name.removeprefix(folder)
     if whole.path is None or not await (path := trio.Path(whole.path, inner)).exists():
