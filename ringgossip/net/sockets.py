@@ -153,16 +153,10 @@ class Resolver:
 
     async def find(self, address: Address) -> Address:
         """Return `address` with a literal host, or raise `OSError`."""
-        ready = trio.Event()
-        answers: list[str | OSError] = []
-
-        def then(answer: str | OSError) -> None:
-            answers.append(answer)
-            ready.set()
-
-        if not self.resolve(address.host, then):
+        send, receive = trio.open_memory_channel[str | OSError](1)
+        if not self.resolve(address.host, send.send_nowait):
             raise OSError(f"too many pending name lookups to resolve {address.host}")
-        await ready.wait()
-        if isinstance(answers[0], OSError):
-            raise answers[0]
-        return Address(answers[0], address.port)
+        answer = await receive.receive()
+        if isinstance(answer, OSError):
+            raise answer
+        return Address(answer, address.port)

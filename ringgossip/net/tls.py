@@ -261,7 +261,7 @@ class Handshaker:
             stream = TlsStream(sock, context, server, name)
         except (OSError, ValueError) as error:
             sock.close()
-            return Refused(self._why(error), stranger=False)
+            return Refused(why_refused(error), stranger=False)
         verified: Verified | Refused | TlsStream | None = None
         try:
             verified = await self._handshake_tls(stream, address)
@@ -276,9 +276,6 @@ class Handshaker:
         finally:
             if not isinstance(verified, Verified | TlsStream):
                 stream.close()
-
-    def _why(self, error: Exception) -> str:
-        return why_refused(error)
 
     async def _handshake_tls(self, stream: TlsStream, address: Address) -> Verified | Refused | TlsStream:
         members_only = stream.socket.context in map(self._credentials.ssl_context, (False, True))
@@ -296,7 +293,7 @@ class Handshaker:
         except OSError as error:
             where = str(address) if rejected_server_name(error) else ""
             foreign = bool(where) or isinstance(error, ssl.SSLCertVerificationError)
-            return Refused(self._why(error), _is_verdict(error), keyless=where, foreign=foreign)
+            return Refused(why_refused(error), _is_verdict(error), keyless=where, foreign=foreign)
         return Verified(stream, FrameReader(_MAX_HANDSHAKE_FRAME), certificate)
 
     async def _exchange_proofs(self, verified: Verified, server: bool) -> Verified | Refused:
@@ -333,7 +330,7 @@ class Handshaker:
         except _Ended:
             return Refused("it closed the link during the handshake", stranger=False)
         except OSError as error:
-            return Refused(self._why(error), _is_verdict(error))
+            return Refused(why_refused(error), _is_verdict(error))
         verified.reader.limit = MAX_FRAME_BYTES
         return verified
 

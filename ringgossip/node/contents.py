@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.certificate import NodeCertificate, expired
@@ -17,6 +18,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import NEVER
 
 Spans = Sequence[tuple[int, int]]
+_Reading = trio.MemoryReceiveChannel[memoryview | Exception]
 
 _HASHED_AT_ONCE = 1 << 25  # Bytes hashed in one step. This is a multiple of every chunk size.
 _MAX_CACHED_HASHES = 1000
@@ -116,9 +118,7 @@ class Contents:
                     for first in range(start - start % record.chunk_size, stop, _HASHED_AT_ONCE):
                         part = max(start, first), min(stop, first + _HASHED_AT_ONCE)
                         await self._engine.pools.downloads.call(partial(self._hash, record, found, *part))
-                if len(self._hashes) >= _MAX_CACHED_HASHES:
-                    self._hashes.pop(next(iter(self._hashes)))
-                self._hashes[key] = found.hexdigest()
+                put_newest(self._hashes, key, found.hexdigest(), _MAX_CACHED_HASHES)
             return self._hashes[key]
 
     def _hash(self, record: Record, found: hashlib._Hash, start: int, stop: int) -> None:
@@ -149,12 +149,14 @@ class Contents:
             if number >= len(firsts):
                 return None
             chunks = range(firsts[number], min(firsts[number] + step, firsts.stop))
-            return _Reading(engine, record, chunks, buffers[number % 2])
+            return _begin_reading(engine, record, chunks, buffers[number % 2])
 
         pending = begin(0)
         for number, first in enumerate(firsts):
             assert pending is not None
-            data = await pending.data()
+            data = await pending.receive()
+            if isinstance(data, Exception):
+                raise data
             pending = begin(number + 1)
             piece = data[max(0, start - first * size) : stop - first * size]
             wait = engine.core.query.seconds_until_may_send(trio.current_time())
@@ -166,34 +168,15 @@ class Contents:
             engine.count("https_bytes_sent", len(piece))
 
 
-class _Reading:
-    """A background read of chunks into a buffer, in a worker thread."""
+def _begin_reading(engine: Engine, record: Record, chunks: range, buffer: memoryview) -> _Reading:
+    """Read chunks into a buffer in a worker thread; the channel then has their bytes, or the error."""
 
-    def __init__(self, engine: Engine, record: Record, chunks: range, buffer: memoryview) -> None:
-        self._ready = trio.Event()
-        self._length = 0
-        self._problem: Exception | None = None
-        self._buffer = buffer
+    def read() -> memoryview:
+        done = 0
+        for index in chunks:
+            done += len(engine.store.read_chunk(record.root, index, buffer[done:]))
+        return buffer[:done]
 
-        def read() -> int:
-            done = 0
-            for index in chunks:
-                done += len(engine.store.read_chunk(record.root, index, buffer[done:]))
-            return done
-
-        engine.pools.downloads.submit(read, self._done, self._failed)
-
-    def _done(self, length: int) -> None:
-        self._length = length
-        self._ready.set()
-
-    def _failed(self, problem: Exception) -> None:
-        self._problem = problem
-        self._ready.set()
-
-    async def data(self) -> memoryview:
-        """Wait for the read to finish; return its bytes or raise its error."""
-        await self._ready.wait()
-        if self._problem is not None:
-            raise self._problem
-        return self._buffer[: self._length]
+    send, receive = trio.open_memory_channel[memoryview | Exception](1)
+    engine.pools.downloads.submit(read, send.send_nowait, send.send_nowait)
+    return receive

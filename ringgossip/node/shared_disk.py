@@ -11,6 +11,7 @@ import os
 import stat
 from pathlib import Path
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -76,7 +77,7 @@ class SharedDisk:
             raise StoreError(f"{path}: {problem}") from None
         if Manifest(record.size, record.chunk_size, hashes).root != record.root or now != before:
             raise StoreError(f"{path} is damaged, or was replaced")
-        self._remember(record, path, before)
+        put_newest(self._verified, record.root, (path, before), _MAX_VERIFIED)
 
     def _verify_file(self, record: Record, path: Path, fd: int) -> None:
         found = os.fstat(fd)
@@ -95,12 +96,7 @@ class SharedDisk:
             raise StoreError(f"{path} is damaged, or was replaced")
         if Signature.of(os.fstat(fd)) != before:
             raise StoreError(f"{path} was changed while it was read")
-        self._remember(record, path, before)
-
-    def _remember(self, record: Record, path: Path, signature: Signature) -> None:
-        self._verified[record.root] = (path, signature)
-        if len(self._verified) > _MAX_VERIFIED:
-            del self._verified[next(iter(self._verified))]
+        put_newest(self._verified, record.root, (path, before), _MAX_VERIFIED)
 
 
 def mount_of(folder: Path) -> Path:
