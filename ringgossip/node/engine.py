@@ -7,7 +7,7 @@ the core stops the peer; any other fails only the affected task (`node/faults.py
 
 import resource
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
@@ -16,10 +16,11 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip.config import PeerConfig
-from ringgossip.content.record import Record
+from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.errors import PeerGone
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import Credentials
 from ringgossip.kind_names import all_kinds
 from ringgossip.kinds import normalise_kind
@@ -177,6 +178,17 @@ class Engine:
     def counters(self) -> dict[str, int]:
         """The counters of the driver and of the core, merged."""
         return {**self._counters, **self.core.counters}
+
+    @property
+    def chunk_bytes_moved(self) -> int:
+        """The bytes of all chunks that were received or sent. It grows while this peer is busy."""
+        counters = self.counters
+        return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)
+
+    @property
+    def certificate(self) -> NodeCertificate:
+        """This node's certificate."""
+        return self._credentials.certificate
 
     @property
     def gossip_key(self) -> str:
@@ -347,6 +359,12 @@ class Engine:
             self._performing = inside
         if not (inside or self._batching):
             self._settle()
+
+    def expire(self, records: Iterable[Record]) -> None:
+        """End these names with plain tombstones. Without a series, holders do not keep the last one."""
+        with self.together():
+            for record in records:
+                self.perform(self.core.expire(record, VersionAttributes(expired=True), trio.current_time()))
 
     async def request(self, request: Request) -> Any:
         """Return the core's answer to a request, or raise its error."""

@@ -51,8 +51,7 @@ class FirstContact:
         self._while_alone = text
 
     def _has_others(self) -> bool:
-        ours = self._query.certificate(self._engine.core.me)
-        return self._query.seeds() > 0 or (ours is not None and ours.grant is not None)
+        return self._query.seeds() > 0 or self._engine.certificate.grant is not None
 
     def is_awaited(self, kind: str = "models") -> bool:
         """Return whether the catalog may lack everything that others have of a kind."""

@@ -25,23 +25,19 @@ import trio
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import is_file
 from ringgossip._base.text import names_text, quoted
-from ringgossip.config import PeerConfig
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.events import CertificateExpires, StorageTrouble
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.net.core_host import CoreHost
-from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
 from ringgossip.node.polling import next_tick
 from ringgossip.node.stand_ins import has_stand_in
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.core import Effect, Emit
+from ringgossip.protocol.core import Emit
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.changed_replicas import ReplicaFate
-from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
 SOURCES_INTERVAL = 4.0
@@ -61,26 +57,17 @@ _STARTUP_DELAY = 0.5  # gives the program that opened this peer time to start li
 class Housekeeping:
     """The periodic checks of one peer."""
 
-    def __init__(
-        self,
-        config: PeerConfig,
-        certificate: NodeCertificate,
-        store: Store,
-        workers: Workers,
-        host: CoreHost,
-        disk_changed: Callable[[DiskUse | None, float], list[Effect]],
-    ) -> None:
-        """`disk_changed` reports disk usage to the core; pass `PeerCore.disk_changed`."""
+    def __init__(self, engine: Engine) -> None:
+        config = engine.config
         self._scrubbing = config.scrub
         # Check the data folder at least every two sync intervals, because `/health` assumes that an error is
         # over when it has not been reported for three.
         self._folder_interval = min(FOLDER_INTERVAL, 2 * config.interval_seconds)
         self._credentials = config.credentials
-        self._certificate = certificate
-        self._store = store
-        self._workers = workers
-        self._host = host
-        self._disk_changed = disk_changed
+        self._certificate = engine.certificate
+        self._store = engine.store
+        self._workers = engine.pools.chores
+        self._engine = engine
 
     async def run(self) -> None:
         """Run all checks until cancelled."""
@@ -95,10 +82,10 @@ class Housekeeping:
         moved, idle_until = 0, -math.inf
         while True:
             await next_tick(SCRUB_INTERVAL)
-            before, moved = moved, self._moved()
+            before, moved = moved, self._engine.chunk_bytes_moved
             try:
-                self._host.count("damaged_copies", await self._workers.call(self._sweep))
-                if self._host.core.query.trash_bytes():  # It must make way before a program fills the disk.
+                self._engine.count("damaged_copies", await self._workers.call(self._sweep))
+                if self._engine.core.query.trash_bytes():  # It must make way before a program fills the disk.
                     await self._measure_disk()
                 rate = self._scrubbing.bytes_per_second if trio.current_time() >= idle_until else 0
                 is_resting = not rate
@@ -110,10 +97,10 @@ class Housekeeping:
                 scrubbed = await self._workers.call(partial(self._store.scrub_next, int(budget), is_resting))
             except StoreError, OperationFailed:
                 continue  # Disk and index errors are reported elsewhere; a lack of threads is temporary.
-            self._host.count("scrubbed_bytes", scrubbed.length)
-            self._host.count("damaged_copies", len(scrubbed.damaged))
+            self._engine.count("scrubbed_bytes", scrubbed.length)
+            self._engine.count("damaged_copies", len(scrubbed.damaged))
             if scrubbed.round_done:
-                self._host.count("scrub_rounds")
+                self._engine.count("scrub_rounds")
                 idle_until = trio.current_time() + self._scrubbing.rest_seconds * (0.75 + random.random() / 2)
 
     def _sweep(self) -> int:
@@ -121,17 +108,13 @@ class Housekeeping:
         self._store.release_reserve_if_short()
         return len(self._store.sweep_next(SWEEP_FILES))
 
-    def _moved(self) -> int:
-        counters = self._host.counters
-        return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)
-
     def _read_disk(self) -> DiskUse | None:
         use = self._store.disk_use()
         return None if use is None else replace(use, wanted=self._store.take_room_requests())
 
     async def _measure_disk(self) -> None:
         use = await self._workers.call(self._read_disk)
-        self._host.perform(self._disk_changed(use, trio.current_time()))
+        self._engine.perform(self._engine.core.disk_changed(use, trio.current_time()))
 
     async def _watch_folder(self) -> None:
         await trio.sleep(_STARTUP_DELAY)
@@ -142,7 +125,7 @@ class Housekeeping:
             except OperationFailed as error:  # no worker thread could be started
                 reason = str(error)
             if reason is not None:
-                self._host.perform([Emit(StorageTrouble(reason))])
+                self._engine.perform([Emit(StorageTrouble(reason))])
             await trio.sleep(self._folder_interval)
 
     # --- certificate ------------------------------------------------------------------------
@@ -152,13 +135,13 @@ class Housekeeping:
         warned_at, had_expired = -math.inf, False
         while True:
             # Reread the wall clock each time: the machine may suspend, and clocks get set.
-            not_after = self._host.core.query.extended(self._certificate).not_after
+            not_after = self._engine.core.query.extended(self._certificate).not_after
             left, now = not_after - time.time(), trio.current_time()
             has_expired = left <= 0
             found = expiry(self._certificate, left, self._credentials)
             if found and (has_expired != had_expired or now >= warned_at + _WARN_INTERVAL):
                 warned_at, had_expired = now, has_expired
-                self._host.perform([Emit(CertificateExpires(not_after, found.message))])
+                self._engine.perform([Emit(CertificateExpires(not_after, found.message))])
             await trio.sleep(
                 CERTIFICATE_INTERVAL if has_expired else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
             )

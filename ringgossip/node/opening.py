@@ -188,9 +188,6 @@ async def _opened(
                 reports.connect(engine)
                 peer.monitor.first_contact.begin(authority)
                 await await_extension(engine.core, credentials.certificate)
-                chores = Housekeeping(
-                    settings, credentials.certificate, store, pools.chores, engine, engine.core.disk_changed
-                )
                 tokens = TokenKeeper(peer, credentials.certificate)
                 tokens.check()
                 notices = partial(
@@ -203,7 +200,7 @@ async def _opened(
                     ("watching published files", partial(watch_sources, engine, shares.needs_copy)),
                     ("what opening found", reports.emit_startup_errors),
                     ("the first contact", peer.monitor.first_contact.run),
-                    ("housekeeping", chores.run),
+                    ("housekeeping", Housekeeping(engine).run),
                     ("packing the history", HistoryPacker(engine).run),
                     ("updates that wait for readers", partial(retry_when_closed, engine)),
                     ("extending tokens", tokens.run),

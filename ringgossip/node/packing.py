@@ -28,12 +28,12 @@ class HistoryPacker:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        moved = self._moved()
+        moved = self._engine.chunk_bytes_moved
         while True:
             await next_tick(_INTERVAL)
             await trio.sleep(rest_after(self._visited))
             before = moved
-            moved = self._moved()
+            moved = self._engine.chunk_bytes_moved
             with suppress(StoreError, OperationFailed):  # Disk errors are reported elsewhere.
                 while await self._step(is_busy=moved != before):
                     pass
@@ -61,7 +61,3 @@ class HistoryPacker:
             engine.perform(engine.core.history_packed(sizes, trio.current_time()))
             self._reported = changes
         return has_more
-
-    def _moved(self) -> int:
-        counters = self._engine.counters
-        return counters.get("chunk_bytes_received", 0) + counters.get("chunk_bytes_sent", 0)

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.log import log
-from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.node.engine import Engine
 from ringgossip.node.polling import next_tick
 from ringgossip.node.publisher import Publication, Publisher
@@ -113,5 +113,4 @@ class StandIns:
         is_repaired = intact is not None and intact.sequence >= int(record.metadata[_CHANGED_FROM] or 0)
         newest = query.record(original)
         if is_repaired or query.is_unlisted(original) or (newest is not None and query.is_replaced(newest)):
-            tombstone = VersionAttributes(expired=True)
-            self._engine.perform(self._engine.core.expire(record, tombstone, trio.current_time()))
+            self._engine.expire([record])

@@ -294,9 +294,7 @@ class Deliveries:
 
     def _not_permitted(self) -> Iterator[Problem]:
         """Yield a problem for each folder of whose kind our certificate lets us read nothing."""
-        core = self._engine.core
-        ours = core.query.certificate(core.me)
-        assert ours is not None
+        ours = self._engine.certificate
         for kind, folder in dict.fromkeys((rule.kind, rule.folder) for rule in self._engine.config.deliver):
             if not allows_kind(ours.reads, kind):
                 yield problem(

@@ -303,8 +303,7 @@ class WaitForAll:
     def _readable_keys(self) -> list[ArtifactKey]:
         """Return the listed names that our rights let us get. Raises `OperationFailed` if they allow none."""
         core = self._engine.core
-        ours = self._query.certificate(core.me)
-        assert ours is not None
+        ours = self._engine.certificate
         listed = [
             record.key for record in self._query.listed(self._kind) if not self._is_of_broken_step(record)
         ]

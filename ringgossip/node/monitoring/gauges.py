@@ -16,8 +16,7 @@ from ringgossip.results import Health
 def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapping[str, tuple[str, float]]:
     """Return the gauges, as name -> (help text, value). `skipped` counts unpublished shared files."""
     query, now = engine.core.query, trio.current_time()
-    ours = query.certificate(engine.core.me)
-    assert ours is not None
+    ours = engine.certificate
     states = Counter(member.state for member in query.recent_members(now))
     # Alerts use the age, so that leaves out the time for which repair awaits a holder.
     below, oldest = query.count_under_replicated(), query.longest_shortage(now)

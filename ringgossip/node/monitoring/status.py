@@ -282,8 +282,7 @@ class Monitor:
         ]
         if engine.closed:
             found.append(problem("stopped", "stopped: it was closed", "start it again"))
-        ours, left = core.query.certificate(core.me), self.certificate_ends - wall
-        assert ours is not None
+        ours, left = engine.certificate, self.certificate_ends - wall
         # While its token is valid, a token node shares `token_ends` with all other members.
         if (ours.grant is None or left <= 0) and (ending := expiry(ours, left, self.config.credentials)):
             found.append(ending)
@@ -408,9 +407,7 @@ class Monitor:
     @property
     def certificate_ends(self) -> int:
         """When our certificate expires, in Unix seconds."""
-        ours = self._engine.core.query.certificate(self._engine.core.me)
-        assert ours is not None
-        return self._engine.core.query.extended(ours).not_after
+        return self._engine.core.query.extended(self._engine.certificate).not_after
 
     def budget_spent(self) -> str:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""

@@ -30,7 +30,7 @@ from ringgossip.content.batches import (
     slot_of,
 )
 from ringgossip.content.order import folders_above
-from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
 from ringgossip.folders.queue.outbox import Found, OutboxFiles
 from ringgossip.node.engine import Engine
@@ -283,7 +283,7 @@ class Outbox:
             elif done & ~batch.deleted:
                 due[slot] = done & ~batch.deleted
             elif now >= batch.free_since + _REUSE_SECONDS:
-                self._end(record)
+                self._engine.expire([record])
         if without_copy and self._tree.sweeps_done:
             self._end_without_copy(without_copy, inboxes, now)
         if due:
@@ -304,11 +304,7 @@ class Outbox:
             batch.lost_since = min(batch.lost_since, now) if is_lost else math.inf
             is_resent = oldest > batch.record.attrs.published_at / 1000
             if is_resent and (is_done or now >= batch.lost_since + _LOST_SECONDS):
-                self._end(batch.record)
-
-    def _end(self, batch: Record) -> None:
-        core, now = self._engine.core, trio.current_time()
-        self._engine.perform(core.expire(batch, VersionAttributes(expired=True), now))
+                self._engine.expire([batch.record])
 
     def _forget(self, slot: int) -> None:
         """Drop a batch that has ended. Those of its files that are still there are sent again."""

@@ -124,13 +124,10 @@ class SharedNames:
 
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
         """Make way for the whole folders. If that takes too long, their files travel singly."""
-        engine = self._engine
         lone = [record for folder, record in self.records.lone_metadata().items() if folder in found]
         with trio.move_on_after(_WITHDRAW_TIMEOUT):
             while lone := [record for record in lone if self.records.listed(record.name) == record]:
-                for record in lone:
-                    tombstone = VersionAttributes(expired=True)
-                    engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
+                self._engine.expire(lone)
                 await trio.sleep(_RETRY)
 
     def make_way_for_files(self, folder: str) -> None:

@@ -17,7 +17,7 @@ import trio
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import numbers, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, MAX_POINTER_BYTES
-from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.content.record import Record
 from ringgossip.content.steps import KIND, Step, numbered_folders
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.folders.mirror.resuming import (
@@ -136,13 +136,9 @@ class OwnSteps:
         backups = {folder: await self.rename(folder) for folder in folders}
         for mirror in self._mirrors:
             await mirror.next_scan()
-        engine = self._engine
         with trio.move_on_at(deadline):
             while records := [record for step in point.broken for record in self._ours_to_end(step)]:
-                with engine.together():
-                    for record in records:
-                        tombstone = VersionAttributes(expired=True)
-                        engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
+                self._engine.expire(records)
                 await trio.sleep(_POLL)
             return backups
         raise TimedOut("the partial step is renamed, but this node could not yet end its names: try again")

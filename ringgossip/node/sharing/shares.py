@@ -142,9 +142,7 @@ class Shares:
 
     def not_permitted(self) -> Iterator[Problem]:
         """Yield a problem for each entry of which our certificate lets us publish nothing."""
-        core = self._engine.core
-        ours = core.query.certificate(core.me)
-        assert ours is not None
+        ours = self._engine.certificate
         for share in self._engine.config.share:
             if allows(ours.may, share.kind, share.as_) if share.as_ else allows_kind(ours.may, share.kind):
                 continue

@@ -18,7 +18,7 @@ from ringgossip._base.log import log
 from ringgossip._base.passes import SMALL_BYTES, rest_after
 from ringgossip._base.remainder_names import source_name
 from ringgossip.collecting.faults import describe
-from ringgossip.content.record import EPOCH, ArtifactKey, Record, VersionAttributes
+from ringgossip.content.record import EPOCH, ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, file_id
 from ringgossip.errors import RinggossipError
 from ringgossip.events import ArtifactCompleted, Event
@@ -474,8 +474,7 @@ class Succession:
         for records in list(query.successions.by_name.values()):
             for record in [record for record in records.values() if record.origin == query.name]:
                 if query.successions.is_outranked(record) and not query.unlisted(record):
-                    tombstone = VersionAttributes(expired=True)
-                    self._engine.perform(self._engine.core.expire(record, tombstone, trio.current_time()))
+                    self._engine.expire([record])
 
     # --- the loops --------------------------------------------------------------------------------
 

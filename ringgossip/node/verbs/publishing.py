@@ -10,7 +10,7 @@ import trio
 
 from ringgossip.config.settings import check_terms
 from ringgossip.content.names import is_folder_name
-from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.content.record import Record
 from ringgossip.content.user_metadata import describe
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
@@ -237,10 +237,7 @@ class PublishingVerbs:
             while left := [
                 record for mirror in mirrors for record in mirror.expirable() if record in records
             ]:
-                with engine.together():
-                    for record in left:  # Without a series, holders do not keep the last one.
-                        tombstone = VersionAttributes(expired=True)
-                        engine.perform(engine.core.expire(record, tombstone, trio.current_time()))
+                engine.expire(left)
                 await trio.sleep(_COPIES_POLL)
             return {
                 "expired": sorted(old.key.text for old in records if engine.core.query.is_unlisted(old.key))
