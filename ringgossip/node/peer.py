@@ -137,7 +137,7 @@ class Peer:
     @property
     def counters(self) -> dict[str, int]:
         """All counters, since startup."""
-        return self.monitor.counters
+        return self._engine.counters
 
     @property
     def missing(self) -> int:

@@ -129,6 +129,7 @@ class Stopping:
         if few := [
             f"{one['artifact']} ({one['copies']} of {one['wanted']})" for one in below if one["copies"]
         ]:
-            level = "warning" if self._monitor.lacks_possible_copies() else "info"
+            lacks_possible_copies = bool(self._engine.core.query.shortage_ages(trio.current_time()))
+            level = "warning" if lacks_possible_copies else "info"
             emit(f"leaving with too few copies elsewhere of {names_text(few)}", level)
         return sorted({*left, *bare, *unpublished, *unknown, *for_others, *changed})

@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -18,7 +17,7 @@ from ringgossip._base.passes import Survey
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import is_bundle, subject_of
-from ringgossip.events import ArtifactCompleted, ArtifactRejected, Event, StorageTrouble, TransferStalled
+from ringgossip.events import ArtifactCompleted, Event, StorageTrouble
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kind_names import all_kinds
 from ringgossip.node.collecting import Collector
@@ -67,36 +66,6 @@ _REPORT_INTERVAL = 5.0
 _REPORT_SHARE = 0.002  # of one core; a peer with very many artifacts reports less often
 
 
-@dataclass(slots=True)
-class _Outcomes:
-    """Download statistics for `status`. Times are on trio's clock."""
-
-    completed: int = 0
-    failures: int = 0
-    last_completed: float | None = None
-    missing_since: float | None = None
-    last_storage_error: str | None = None
-
-    def note(self, event: Event, now: float) -> None:
-        """Count an event."""
-        match event:
-            case ArtifactCompleted():
-                self.completed += 1
-                self.last_completed = now
-            case ArtifactRejected() | TransferStalled():
-                self.failures += 1
-            case StorageTrouble():
-                self.last_storage_error = event.reason
-
-    def missing_seconds(self, missing: int, now: float) -> float:
-        """Record the number of `missing` artifacts; return for how long it has been above zero."""
-        if not missing:
-            self.missing_since = None
-        elif self.missing_since is None:
-            self.missing_since = now
-        return 0.0 if self.missing_since is None else now - self.missing_since
-
-
 class Monitor:
     """Reads the state of the core and of the drivers. It does no I/O."""
 
@@ -118,27 +87,31 @@ class Monitor:
         self._file_names = FileNames(engine)
         self._named_kinds = NamedKinds(engine)
         self._stored = Survey[StoredBytes]()
-        self._outcomes = _Outcomes()
+        self._missing_since: float | None = None
+        self._last_storage_error: str | None = None
         self._fixed: list[Problem] = []  # found at startup
         self._watch = Watch(engine)
         self.tally = self._watch.tally
         engine.events.subscribe(self._count)
 
     def _count(self, event: Event) -> None:
-        now = trio.current_time()
         self.tally.hear(event)
-        self._outcomes.note(event, now)
-        self._outcomes.missing_seconds(self.missing, now)
+        if isinstance(event, StorageTrouble):
+            self._last_storage_error = event.reason
+        self._missing_seconds(trio.current_time())
+
+    def _missing_seconds(self, now: float) -> float:
+        """Note whether artifacts are `missing`; return for how long some have been."""
+        if not self.missing:
+            self._missing_since = None
+        elif self._missing_since is None:
+            self._missing_since = now
+        return 0.0 if self._missing_since is None else now - self._missing_since
 
     @property
     def config(self) -> PeerConfig:
         """The configuration currently in effect."""
         return self._engine.config
-
-    @property
-    def name(self) -> str:
-        """This node's name."""
-        return self._engine.core.name
 
     def status(self) -> dict[str, Any]:
         """Return what `ringgossip status --json` prints. Does no I/O."""
@@ -147,7 +120,7 @@ class Monitor:
         problems = [Problem.read(one) for one in health.problems]
         members = self.recent_members()
         states = Counter(member.state for member in core.query.shown_members(trio.current_time()))
-        outcomes = self._outcomes
+        tally = self.tally
         self.readers.refresh()
         held = core.query.inventory_count()
         add_up = partial(engine.store.stored, core.query.is_backup_copy)
@@ -168,7 +141,7 @@ class Monitor:
             "verdict": health.message,
             "status": health.status,
             "problems": health["problems"],
-            "node": self.name,
+            "node": core.name,
             "cluster": self.config.cluster,
             "role": self.config.role,
             "address": str(engine.ports.address),
@@ -187,16 +160,16 @@ class Monitor:
                 "missing": self.missing,
                 "lost": core.query.lost_count(),
                 "transfers": len(core.query.pulls()),
-                "completed": outcomes.completed,
-                "failures": outcomes.failures,
+                "completed": tally.events["ArtifactCompleted"],
+                "failures": tally.events["ArtifactRejected"] + tally.events["TransferStalled"],
                 "last_completed_seconds_ago": (
-                    None if outcomes.last_completed is None else now - outcomes.last_completed
+                    None if tally.last_completed is None else now - tally.last_completed
                 ),
                 "budget": self.budget_spent() or None,
                 **copies_to_json(core.query.shortage(now)),
                 "lag_seconds": self.lag.seconds(),
                 "unpublished": self.unsent.unpublished(),
-                "missing_seconds": outcomes.missing_seconds(self.missing, now),
+                "missing_seconds": self._missing_seconds(now),
             },
             "members": {state.value: states[state] for state in MemberState},
             "kinds": kinds_to_json(members, engine.named_kinds, any(core.query.records("files"))),
@@ -223,7 +196,7 @@ class Monitor:
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
             "pinned": [key.text for key in core.query.pins()],
-            "trouble": outcomes.last_storage_error,
+            "trouble": self._last_storage_error,
             # The problems as sentences, without the one that is the verdict.
             "warnings": [one.message for one in problems[health.status != HEALTHY :] if one.severity != NOTE],
             "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,
@@ -312,7 +285,7 @@ class Monitor:
             "publishing": int(self.unsent.has_queue()),
             "scanning": int(self.unsent.is_scanning()),
             "bucket_waiting": core.query.bucket_view(trio.current_time()).waiting,
-            "bytes_sent_to_other_zones": self.counters.get("bytes_sent_to_other_zones", 0),
+            "bytes_sent_to_other_zones": self._engine.counters.get("bytes_sent_to_other_zones", 0),
         }
         core.report(self.problems(self._watch.facts()), figures)
         self.readers.refresh()
@@ -369,11 +342,6 @@ class Monitor:
         return self._counts.listed_here()
 
     @property
-    def counters(self) -> dict[str, int]:
-        """All counters, since startup."""
-        return self._engine.counters
-
-    @property
     def other_seeds(self) -> int:
         """The number of seeds other than this peer."""
         return self._engine.core.query.seeds()
@@ -412,7 +380,3 @@ class Monitor:
     def budget_spent(self) -> str:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""
         return self._engine.core.query.budget_spent_until()
-
-    def lacks_possible_copies(self) -> bool:
-        """Return whether an artifact lacks a copy that the cluster is large enough for."""
-        return bool(self._engine.core.query.shortage_ages(trio.current_time()))
