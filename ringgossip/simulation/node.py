@@ -44,7 +44,7 @@ from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, Change, DiskEffects
 from ringgossip.simulation.kernel import ALARM, EVENT, OTHER, STREAM, Clock, Kernel
 from ringgossip.simulation.kernel import DATAGRAM as DATAGRAM_EVENT
-from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, LinkEnd, Links, Packet, Presence, Wire
+from ringgossip.simulation.net.links import Body, BrokenLimit, LinkEnd, Links, Packet, Presence, Wire
 from ringgossip.simulation.net.network import Network
 from ringgossip.simulation.signer import FakeSigner
 from ringgossip.wire.codec import UnknownMessage, decode
@@ -95,7 +95,7 @@ class Node:
     # With this many attributes, an instance dict slows down every simulated event.
     __slots__ = (
         "_booted_at", "_current", "_datagrams_waiting", "_free_at", "_inbox", "_ran", "_wakes", "_woken_at",
-        "answers", "awaited", "bodies", "bucket_jobs", "catching", "caught", "clock", "core", "dialect",
+        "adds_fields", "answers", "awaited", "bodies", "bucket_jobs", "catching", "caught", "clock", "core",
         "disk", "disk_effects", "ended_keys", "events", "home", "index", "is_leaving", "kernel", "keys",
         "name", "paused", "presence", "retired", "service", "shared", "signer", "stranger",
     )  # fmt: skip
@@ -117,7 +117,7 @@ class Node:
         self.retired = False  # The authority has revoked its credentials.
         self.keys = [shared.cluster]  # Gossip keys, the active one first.
         self.ended_keys: list[str] = []  # Old keys: rejected for datagrams, still accepted for links.
-        self.dialect = CURRENT
+        self.adds_fields = False  # It runs a newer release, whose messages are longer.
         self.catching = False
         self.caught: list[Packet] = []  # packets that a Byzantine peer may replay
         self.clock = Clock(self.kernel)
@@ -465,17 +465,16 @@ class Node:
 
     def _send(self, effect: Send) -> None:
         shared, (to, message, lane) = self.shared, effect
-        kind, dialect = type(message), self.dialect
         if lane is DATAGRAM:
             assert isinstance(to, Address), "a datagram goes to an address"
-            carried, size = shared.wire.datagram(message, dialect)
-            packet = (self.signer.certificate.peer_id, self.keys[0], carried, TAGS[kind])
+            carried, size = shared.wire.datagram(message, self.adds_fields)
+            packet = (self.signer.certificate.peer_id, self.keys[0], carried, TAGS[type(message)])
             shared.network.send(self.index, to, packet, size)
             return
         assert not isinstance(to, Address), "a link message goes to a peer"
         end = self.link_to(to)
         if end is not None:
-            carried, size = shared.wire.frame(message, dialect)
+            carried, size = shared.wire.frame(message, self.adds_fields)
             shared.links.send(end, carried, size)
 
     def sealed(self, carried: Any, tag: int, sender: PeerId) -> Packet:

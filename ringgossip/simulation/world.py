@@ -38,7 +38,7 @@ from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.faults import Fault, FaultSchedule, fault_text
 from ringgossip.simulation.kernel import EPOCH, OTHER, VERB, Kernel, TraceLine, reduced_gc
 from ringgossip.simulation.net.bandwidth import Pieces, carrier_of
-from ringgossip.simulation.net.links import DIALECTS, Links, Presence, Wire
+from ringgossip.simulation.net.links import ADDS_FIELDS, Links, Presence, Wire
 from ringgossip.simulation.net.network import Network, Weather
 from ringgossip.simulation.node import Node, Shared
 from ringgossip.simulation.signer import Authority, FakeSigner
@@ -186,7 +186,7 @@ class World:
         self.network.add(address, accepts=spec.accepts, udp_blocked=spec.udp_blocked or spec.joined)
         self.carrier.add(spec.up, spec.down)
         node = Node(index, address, self._signer(spec), Disk(spec.disk, games=self.games), self._shared)
-        node.dialect = DIALECTS[spec.version]
+        node.adds_fields = ADDS_FIELDS[spec.version]
         if spec.stranger:
             node.stranger = True
             node.keys = [f"{self.authority.cluster} of others"]

@@ -18,7 +18,9 @@ def told(specs: list[PeerSpec], weather: Weather | None = None) -> World:
 
 def test_extra_fields_of_newer_release_are_accepted() -> None:
     world = told([PeerSpec("peer-0"), PeerSpec("peer-1", version="newer")])
-    old, new = (node.shared.wire.frame(HaveMore(bytes(32), (1,)), node.dialect)[0] for node in world.nodes)
+    old, new = (
+        node.shared.wire.frame(HaveMore(bytes(32), (1,)), node.adds_fields)[0] for node in world.nodes
+    )
     assert type(new) is bytes and decode(new) == HaveMore(bytes(32), (1,)) == old
     assert len(new) > len(encode(HaveMore(bytes(32), (1,)))) and not world.problems()
 

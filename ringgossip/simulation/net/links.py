@@ -9,7 +9,6 @@ A machine that dies sends nothing, so its peers notice only when their data is n
 """
 
 from collections import deque
-from dataclasses import dataclass
 from enum import Enum
 from itertools import count
 from typing import Any, Protocol
@@ -25,44 +24,17 @@ from ringgossip.simulation.net.bandwidth import INFINITE, Carrier
 from ringgossip.simulation.net.network import Detour, Network
 from ringgossip.simulation.net.tcp import MAX_WINDOW, MSS, Connections, Sender
 from ringgossip.wire.codec import HEADER_BYTES, encode
-from ringgossip.wire.messages import (
-    MAX_DATAGRAM_PLAINTEXT,
-    Message,
-)
+from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Message
 from ringgossip.wire.seal import OVERHEAD_BYTES
-
-# --- peers of another version ---------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Dialect:
-    """How a software version's messages differ from the current ones."""
-
-    name: str
-    more_fields: bool = False
-
-    def spoken(self, packed: bytes) -> bytes:
-        """Return an encoded message as this version would encode it."""
-        if not self.more_fields:
-            return packed
-        fields = msgpack.unpackb(packed, use_list=True)
-        longer: bytes = msgpack.packb([*fields, 7, b"new"])
-        return longer
-
-
-CURRENT = Dialect("current")
-DIALECTS: dict[str, Dialect] = {
-    "current": CURRENT,
-    "older": Dialect("older"),  # Every release that may join has the same messages.
-    "newer": Dialect("newer", more_fields=True),
-}
-
 
 # --- what the network carries ---------------------------------------------------------------------
 
 # Size of the IPv4 and UDP headers.
 UDP_BYTES = 28
 _DATAGRAM_BYTES = OVERHEAD_BYTES + UDP_BYTES
+
+# Whether each software version appends fields to its messages. Every older release that may join has ours.
+ADDS_FIELDS = {"current": False, "older": False, "newer": True}
 
 
 class BrokenLimit(AssertionError):
@@ -83,26 +55,25 @@ class Wire:
     def __init__(self, real: bool) -> None:
         self.real = real
 
-    def datagram(self, message: Message, dialect: Dialect = CURRENT) -> tuple[Any, int]:
+    def datagram(self, message: Message, adds_fields: bool = False) -> tuple[Any, int]:
         """Return a datagram's payload and its size on the wire, including encryption and headers."""
-        carried, size = self._encode(message, dialect)
+        carried, size = self._encode(message, adds_fields)
         if size > MAX_DATAGRAM_PLAINTEXT:
             name = type(message).__name__
             raise BrokenLimit(f"{name} of {size} bytes: a datagram holds {MAX_DATAGRAM_PLAINTEXT}")
         return carried, size + _DATAGRAM_BYTES
 
-    def frame(self, message: Message, dialect: Dialect = CURRENT) -> tuple[Any, int]:
+    def frame(self, message: Message, adds_fields: bool = False) -> tuple[Any, int]:
         """Return a link message's payload and its size, including the frame header."""
-        carried, size = self._encode(message, dialect)
+        carried, size = self._encode(message, adds_fields)
         return carried, size + HEADER_BYTES
 
-    def _encode(self, message: Message, dialect: Dialect) -> tuple[Any, int]:
+    def _encode(self, message: Message, adds_fields: bool) -> tuple[Any, int]:
         packed = encode(message)
-        # If the software version adds extra fields, the receiver must decode them, even on the `sized` wire.
-        if not self.real and not dialect.more_fields:
+        if adds_fields:  # The receiver must decode them, even on the `sized` wire.
+            packed = msgpack.packb([*msgpack.unpackb(packed), 7, b"new"])
+        elif not self.real:
             return message, len(packed)
-        if dialect is not CURRENT:
-            packed = dialect.spoken(packed)
         return packed, len(packed)
 
 

@@ -39,7 +39,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings, rules_of, setting_types
 from ringgossip.simulation.disk import DiskTimes
 from ringgossip.simulation.faults.plans import FAULTS
-from ringgossip.simulation.net.links import DIALECTS
+from ringgossip.simulation.net.links import ADDS_FIELDS
 from ringgossip.simulation.net.network import Weather
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.stories.arrivals import read_arrivals
@@ -142,7 +142,7 @@ class PeerBlock(Block):
     receive: Kinds | None = None
     region: Text = ""
     max_concurrent: Annotated[Whole, Field(ge=1, le=1000)] | None = None
-    version: Annotated[str, PlainValidator(word_of(DIALECTS))] = "current"
+    version: Annotated[str, PlainValidator(word_of(ADDS_FIELDS))] = "current"
     may: Annotated[list[Text], AfterValidator(read_rights)] | None = None
     reads: Annotated[list[Text], AfterValidator(read_rights)] | None = None
     joined: Switch = False
