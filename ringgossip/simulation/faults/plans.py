@@ -11,7 +11,7 @@ from math import fsum
 from random import Random
 from typing import TYPE_CHECKING, Any, get_type_hints
 
-from ringgossip.config.checks import did_you_mean, unquoted
+from ringgossip.config.checks import did_you_mean, truth, unquoted
 from ringgossip.simulation.faults import FAULTS as FAULTS
 from ringgossip.simulation.faults import ONE_PEER, Fault, builtin
 from ringgossip.simulation.faults import SOME_PEERS as SOME_PEERS
@@ -77,11 +77,9 @@ def _value(key: str, kind: Any, value: Any, names: Sequence[str]) -> Any:
         return tuple(value) if isinstance(value, list) else (value,)
     if kind is str:
         return str(value)
-    value = unquoted(value)
     if kind is bool:
-        if not isinstance(value, bool):
-            raise ValueError(f"must be true or false, not {value!r}")
-        return value
+        return truth(value)
+    value = unquoted(value)
     if value is None and kind == float | None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float):

@@ -172,7 +172,7 @@ class _Line:
 class _Waiting:
     """The send queue and window of one stream. The first body may be partly sent."""
 
-    window: float
+    window: float = WINDOW
     bodies: deque[tuple[Any, int]] = field(default_factory=deque)
     offset: int = 0
     in_network: int = 0
@@ -188,10 +188,8 @@ class Pieces:
     reaching the downlink, leaving the downlink), so the code is inlined more than usual.
     """
 
-    def __init__(self, kernel: Kernel, piece: int = PIECE, window: int = WINDOW) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
-        self.piece = piece
-        self.window = window
         self._up: list[_Line] = []
         self._down: list[_Line] = []
         self._sent: list[int] = []
@@ -228,7 +226,7 @@ class Pieces:
     def body(self, stream: Stream, item: Any, size: int) -> None:
         waiting = self._waiting.get(stream)
         if waiting is None:
-            waiting = self._waiting[stream] = _Waiting(self.window)
+            waiting = self._waiting[stream] = _Waiting()
         waiting.bodies.append((item, size))
         self._take_turns(stream, waiting)
 
@@ -236,7 +234,7 @@ class Pieces:
         """Return how many bytes the stream may have in flight."""
         up, down = self._up[stream.source].rate, self._down[stream.target].rate
         rate = min(INFINITE if up is None else up, INFINITE if down is None else down)
-        return max(self.window, stream.window(rate))
+        return max(WINDOW, stream.window(rate))
 
     def _take_turns(self, stream: Stream, waiting: _Waiting) -> None:
         if not waiting.in_turn and waiting.bodies and waiting.in_network < waiting.window:
@@ -290,9 +288,9 @@ class Pieces:
             waiting.rate, waiting.ready_at = stream.begin_body(total, now), now
             waiting.window = self._window_of(stream)
         size = total - at
-        last = size <= self.piece
+        last = size <= PIECE
         if not last:
-            size = self.piece
+            size = PIECE
         self._sent[line.owner] += size
         leaves = now if rate is None else now + size / rate
         if last:

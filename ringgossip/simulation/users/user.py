@@ -95,12 +95,10 @@ class User:
 
     def back_up(self) -> Callable[[], None]:
         """Copy the data folder and the files. Return what puts them back on an empty machine."""
-        node, copy, files, sources = (
-            self._node,
-            Disk(self._node.disk.times),
-            dict(self.files.all),
-            dict(self._sources),
-        )
+        node = self._node
+        files = dict(self.files.all)
+        sources = dict(self._sources)
+        copy = Disk(node.disk.times)
         copy.copy_from(node.disk)
         journals = dict(self._journals)
         pins = {pin for pin in self._witness.oracle.pins if pin[0] == node.name} if self._witness else set()
