@@ -11,6 +11,7 @@ from pathlib import Path
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
@@ -151,7 +152,7 @@ def first_pem(content: bytes) -> bytes:
     return single_pem(content[:end])
 
 
-def private_pem(key: Ed25519PrivateKey) -> bytes:
+def private_pem(key: PrivateKeyTypes) -> bytes:
     """Return a private key as unencrypted PEM. Only the file permissions protect it."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 

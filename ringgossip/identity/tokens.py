@@ -1,7 +1,6 @@
 """Join tokens: create and parse the one-line token, and use it to join a cluster."""
 
 import base64
-import binascii
 import contextlib
 import fcntl
 import hashlib
@@ -212,7 +211,7 @@ def _decoded(text: str) -> bytes:
         text = text[:-1]
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except ValueError, binascii.Error:
+    except ValueError:
         raise UsageError(f"this token contains an invalid character: {_COPY_ADVICE}") from None
 
 
@@ -273,14 +272,6 @@ class Orders:
         return not self.is_revoked(grant.token) and grant.not_before <= wall <= self.end_of(grant)
 
 
-@dataclass(frozen=True, slots=True)
-class _Held:
-    """The node's key, and its certificate from an earlier start if there is one."""
-
-    key: Ed25519PrivateKey
-    certificate: NodeCertificate | None
-
-
 def join(
     token: Token,
     folder: Path,
@@ -298,10 +289,9 @@ def join(
     wall = time.time() if wall is None else wall
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        held = _held(folder)
-        last = held.certificate
+        key, last = _held(folder)
         if last is not None:
-            _refuse_foreign(last, token, held.key, folder)
+            _refuse_foreign(last, token, key, folder)
         if last is None or last.grant is None:
             _check_validity(token.grant, wall, extendable and last is None)
         elif last.grant == token.grant or not _replaces(token.grant, last.grant, wall, extendable, orders()):
@@ -313,8 +303,8 @@ def join(
             return last
         # The generation must increase even if the clock was set back.
         generation = max(int(wall), 0 if last is None else last.generation + 1)
-        der = _certificate(token, held.key, min(generation, MAX_GENERATION))
-        write_atomic(folder / NODE_KEY, private_pem(held.key), PRIVATE)
+        der = _certificate(token, key, min(generation, MAX_GENERATION))
+        write_atomic(folder / NODE_KEY, private_pem(key), PRIVATE)
         write_atomic(folder / AUTHORITY_CERTIFICATE, pem_of(token.authority.der), PUBLIC)
         _write_terms(token, folder)
         # Write the certificate last: while it is missing or old, the next start repeats these steps.
@@ -370,17 +360,18 @@ def _write_terms(token: Token, folder: Path) -> None:
     write_atomic(folder / _TERMS, payload.encode(), PUBLIC)
 
 
-def _held(folder: Path) -> _Held:
+def _held(folder: Path) -> tuple[Ed25519PrivateKey, NodeCertificate | None]:
+    """Return the node's key, and its certificate from an earlier start if there is one."""
     path = folder / NODE_KEY
     remedy = "remove it, and this machine joins as a new node"
     if not exists(path):
-        return _Held(Ed25519PrivateKey.generate(), None)
+        return Ed25519PrivateKey.generate(), None
     key = private_key_from_pem(read_file(path, secret=True, remedy=remedy), path, remedy)
     try:
         certificate = NodeCertificate.parse(first_pem((folder / NODE_CERTIFICATE).read_bytes()))
     except FileNotFoundError, PeerMisbehaved, ValueError:
-        return _Held(key, None)  # keep the key: the name is derived from it
-    return _Held(key, certificate)
+        return key, None  # keep the key: the name is derived from it
+    return key, certificate
 
 
 def _refuse_foreign(last: NodeCertificate, token: Token, key: Ed25519PrivateKey, folder: Path) -> None:

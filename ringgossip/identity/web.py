@@ -18,19 +18,14 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    load_pem_private_key,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ringgossip._base.paths import exists
 from ringgossip.errors import CredentialsError
 from ringgossip.identity.certificate import AuthorityCertificate
 from ringgossip.identity.credentials import trust
-from ringgossip.identity.files import PRIVATE, PUBLIC, read_file, write_atomic
+from ringgossip.identity.files import PRIVATE, PUBLIC, private_pem, read_file, write_atomic
 
 FOLDER = "https"
 CERTIFICATE, KEY, TOKEN = "certificate.pem", "key.pem", "token"
@@ -111,8 +106,7 @@ def _make(folder: Path, names: Iterable[str]) -> None:
         key = load_pem_private_key((folder / KEY).read_bytes(), None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         key = ec.generate_private_key(ec.SECP256R1())  # Browsers do not accept Ed25519.
-        pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        write_atomic(folder / KEY, pem, PRIVATE)
+        write_atomic(folder / KEY, private_pem(key), PRIVATE)
     subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, _OURS)])
     now = dt.datetime.now(dt.UTC)
     certificate = (
