@@ -74,25 +74,22 @@ class _Server:
 
     async def accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
         with self._accepting:
-            await self._accept(listener, nursery)
-
-    async def _accept(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
-        while True:
-            try:
-                stream = await listener.accept()
-            except OSError:
-                # Most likely out of file descriptors; new connections wait in the backlog.
-                await trio.sleep(0.1)
-                continue
-            if not _same_user(stream.socket):
-                stream.socket.close()
-                continue
-            connection = _Connection(stream, trio.CancelScope(), Lines(MAX_REQUEST))
-            if len(self._connections) >= MAX_CONNECTIONS and not self._evict_idle_connection():
-                nursery.start_soon(_turn_away, stream)
-                continue
-            self._connections[connection] = None
-            nursery.start_soon(self._serve, connection)
+            while True:
+                try:
+                    stream = await listener.accept()
+                except OSError:
+                    # Most likely out of file descriptors; new connections wait in the backlog.
+                    await trio.sleep(0.1)
+                    continue
+                if not _same_user(stream.socket):
+                    stream.socket.close()
+                    continue
+                connection = _Connection(stream, trio.CancelScope(), Lines(MAX_REQUEST))
+                if len(self._connections) >= MAX_CONNECTIONS and not self._evict_idle_connection():
+                    nursery.start_soon(_turn_away, stream)
+                    continue
+                self._connections[connection] = None
+                nursery.start_soon(self._serve, connection)
 
     def _evict_idle_connection(self) -> bool:
         for connection in self._connections:

@@ -12,6 +12,7 @@ import resource
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from importlib.resources import files
 from itertools import accumulate
 from typing import Any
@@ -131,22 +132,17 @@ _RUN_GAUGES = {
 _NO_LETTER = re.compile(r"[^a-z0-9_]")
 
 
+@dataclass(eq=False, repr=False)
 class PeerCollector(Collector):
-    """Exports one peer's statistics as metrics. `gauges` returns name -> (help text, value)."""
+    """Exports one peer's statistics as metrics."""
 
-    def __init__(
-        self,
-        node: str,
-        tally: Tally,
-        counters: Callable[[], Mapping[str, int]],
-        gauges: Callable[[], Mapping[str, tuple[str, float]]],
-        queue: Callable[[], Mapping[str, int]],
-    ) -> None:
-        self._node = node
-        self._tally = tally
-        self._counters = counters
-        self._gauges = gauges
-        self._queue = queue
+    _node: str
+    _tally: Tally
+    _counters: Callable[[], Mapping[str, int]]
+    _gauges: Callable[[], Mapping[str, tuple[str, float]]]  # name -> (help text, value)
+    _queue: Callable[[], Mapping[str, int]]
+
+    def __post_init__(self) -> None:
         self.run: Mapping[str, Sequence[Mapping[str, Any]]] = {}  # as of this scrape
 
     def collect(self) -> Iterable[Metric]:
@@ -218,18 +214,13 @@ class PeerCollector(Collector):
         yield waiting
 
 
-class Metrics:
-    """A Prometheus registry for one peer, since a process may run several peers."""
-
-    def __init__(self, collector: PeerCollector) -> None:
-        self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(collector)
-        ProcessCollector(registry=self._registry)
-        GCCollector(registry=self._registry)
-
-    def text(self) -> bytes:
-        """Return all metrics in Prometheus' text format."""
-        return generate_latest(self._registry)
+def registry_of(collector: PeerCollector) -> CollectorRegistry:
+    """Return a Prometheus registry for one peer, since a process may run several peers."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(collector)
+    ProcessCollector(registry=registry)
+    GCCollector(registry=registry)
+    return registry
 
 
 def process_facts() -> dict[str, Any]:
@@ -265,7 +256,7 @@ def pages_of(peer: Peer) -> Pages:
         return Counter(transfer.artifact.partition("/")[0] for transfer in peer.transfers())
 
     collector = PeerCollector(peer.name, peer.monitor.tally, counters, peer.monitor.gauges, queue)
-    prometheus = Metrics(collector)
+    registry = registry_of(collector)
     cluster = ClusterPage(peer)
 
     async def health(query: Query) -> Page:
@@ -278,7 +269,7 @@ def pages_of(peer: Peer) -> Pages:
 
     async def metrics(query: Query) -> Page:
         collector.run = await peer.training_run()
-        return Page(200, CONTENT_TYPE, prometheus.text())
+        return Page(200, CONTENT_TYPE, generate_latest(registry))
 
     return {
         "/": cluster.page,

@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 import ringgossip
 from ringgossip import events
 from ringgossip.kinds import KINDS
 from ringgossip.node.monitoring.tally import Tally
-from ringgossip.service.pages import COUNTERS, Metrics, PeerCollector
+from ringgossip.service.pages import COUNTERS, PeerCollector, registry_of
 
 MODEL = "models/gpu-1/m.pth"
 
@@ -32,10 +33,10 @@ def collector(node: str, counters: Mapping[str, int]) -> PeerCollector:
     )
 
 
-def samples(text: bytes) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
+def samples(registry: CollectorRegistry) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text.decode())
+        for family in text_string_to_metric_families(generate_latest(registry).decode())
         for sample in family.samples
     }
 
@@ -45,7 +46,7 @@ def labels(data_type: str, peer: str, direction: str) -> tuple[tuple[str, str], 
 
 
 def test_the_five_names_of_the_dashboards_are_there() -> None:
-    found = samples(Metrics(collector("n", {})).text())
+    found = samples(registry_of(collector("n", {})))
     received = labels("models", "gpu-1", "receive")
     assert found[("sync_operations_total", received)] == 1
     assert found[("sync_bytes_transferred", received)] == 5000
@@ -55,13 +56,13 @@ def test_the_five_names_of_the_dashboards_are_there() -> None:
 
 
 def test_special_characters_in_labels_are_escaped() -> None:
-    found = samples(Metrics(collector("n", {})).text())
+    found = samples(registry_of(collector("n", {})))
     assert found[("sync_operations_total", labels("models", 'a"b\\c', "send"))] == 1
 
 
 @pytest.mark.linux
 def test_peer_counters_and_process_metrics_are_exported() -> None:
-    found = samples(Metrics(collector("n", {"chunk_bytes_sent": 7, "odd name_total": 1})).text())
+    found = samples(registry_of(collector("n", {"chunk_bytes_sent": 7, "odd name_total": 1})))
     assert found[("ringgossip_chunk_bytes_sent_total", ())] == 7
     assert found[("ringgossip_odd_name_total", ())] == 1
     assert found[("ringgossip_members_alive", ())] == 3
@@ -71,7 +72,7 @@ def test_peer_counters_and_process_metrics_are_exported() -> None:
 
 def test_every_series_is_there_before_anything_happened() -> None:
     quiet = PeerCollector("n", Tally(lambda: 5.0), dict, dict, dict)
-    found = samples(Metrics(quiet).text())
+    found = samples(registry_of(quiet))
     for kind in KINDS:
         for name in ("sync_operations_total", "sync_bytes_transferred", "sync_failures_total"):
             assert found[(name, labels(kind, "", "receive"))] == found[(name, labels(kind, "", "send"))] == 0
@@ -83,7 +84,7 @@ def test_every_series_is_there_before_anything_happened() -> None:
 
 
 def test_counters_are_also_exported_under_conventional_names() -> None:
-    found = samples(Metrics(collector("n", {"chunk_bytes_received": 7, "datagram_bytes_sent": 3})).text())
+    found = samples(registry_of(collector("n", {"chunk_bytes_received": 7, "datagram_bytes_sent": 3})))
     assert found[("ringgossip_received_bytes_total", ())] == 7
     assert found[("ringgossip_chunk_bytes_received_total", ())] == 7
     assert found[("ringgossip_sent_datagram_bytes_total", ())] == 3
@@ -113,7 +114,7 @@ def test_every_counter_in_the_code_has_a_description() -> None:
 
 
 def test_histogram_buckets_are_cumulative() -> None:
-    found = samples(Metrics(collector("n", {})).text())
+    found = samples(registry_of(collector("n", {})))
     buckets = [
         value
         for (name, told), value in found.items()
@@ -124,6 +125,6 @@ def test_histogram_buckets_are_cumulative() -> None:
 
 
 def test_two_peers_in_one_process_do_not_share_their_numbers() -> None:
-    one, two = Metrics(collector("one", {"x": 1})), Metrics(collector("two", {"x": 2}))
-    assert samples(one.text())[("ringgossip_x_total", ())] == 1
-    assert samples(two.text())[("ringgossip_x_total", ())] == 2
+    one, two = registry_of(collector("one", {"x": 1})), registry_of(collector("two", {"x": 2}))
+    assert samples(one)[("ringgossip_x_total", ())] == 1
+    assert samples(two)[("ringgossip_x_total", ())] == 2
