@@ -98,6 +98,33 @@ _TEMPLATES: dict[type[Event], str] = {
     events.DatagramsBlocked: "UDP to {name} is blocked, so everything goes over TCP",
     events.PeerProtocolError: "{name} broke the protocol: {reason}",
     events.ArtifactDelivered: "{artifact}@{sequence} is delivered to {path}",
+    events.ArtifactShown: (
+        "{artifact}@{sequence} can be read at {path}, on the disk that this node shares with {via}"
+    ),
+    events.ArtifactShrank: (
+        "{artifact}@{sequence} does not continue the version before it: {reason}; "
+        "that one is kept as {kept_as}"
+    ),
+    events.AuthorChanged: (
+        "{kind}/{name} comes from {origin} now, and came from {before} before; that is normal after a "
+        "rollback or a new trainer, but if {origin} should not publish it, enroll that node again with --may"
+    ),
+    events.ArtifactConflict: (
+        "{winner} and {loser} both published {kind} {name}; the one from {winner} is used"
+    ),
+    events.OriginEquivocated: (
+        "{artifact}@{sequence} was published twice with different content; all nodes keep the same one"
+    ),
+    events.ArtifactWithdrawn: (
+        "{artifact}@{sequence} was withdrawn by the node that published it; files stay where they are"
+    ),
+    events.VersionLost: (
+        "no living node holds {artifact}@{sequence}; version {fallback} is used until one returns"
+    ),
+    events.CertificateExpires: "{reason}",
+    events.TerminationNoticed: (
+        "this machine is about to be terminated ({source}): copying its data to others"
+    ),
     events.ArtifactRejected: "{artifact}@{sequence} was rejected: {reason}",
     events.ProtectionDropped: "{reason}",
     events.ArtifactNotPermitted: "{artifact}@{sequence} is not listed: its author may not publish it",
@@ -150,31 +177,6 @@ def _sentence(event: Event) -> str:
             return f"{_version(event)} was published, {bytes_text(event.size)}"
         case events.ArtifactCompleted():
             return f"{_version(event)} is here, {bytes_text(event.size)}: {event.path}"
-        case events.ArtifactShown():
-            return (
-                f"{_version(event)} can be read at {event.path}, on the disk that this node shares "
-                f"with {event.via}"
-            )
-        case events.ArtifactShrank():
-            return (
-                f"{_version(event)} does not continue the version before it: {event.reason}; "
-                f"that one is kept as {event.kept_as}"
-            )
-        case events.AuthorChanged():
-            return (
-                f"{event.kind}/{event.name} comes from {event.origin} now, and came from {event.before} "
-                f"before; that is normal after a rollback or a new trainer, but if {event.origin} should not "
-                "publish it, enroll that node again with --may"
-            )
-        case events.ArtifactConflict():
-            return (
-                f"{event.winner} and {event.loser} both published {event.kind} {event.name}; "
-                f"the one from {event.winner} is used"
-            )
-        case events.OriginEquivocated():
-            return (
-                f"{_version(event)} was published twice with different content; all nodes keep the same one"
-            )
         case events.ArtifactExpired() if event.undo_to:
             kind, _, rest = event.artifact.partition("/")
             origin, _, name = rest.partition("/")
@@ -182,16 +184,8 @@ def _sentence(event: Event) -> str:
             return f"{_version(event)} expired; to undo that, run `{command}`"
         case events.ArtifactExpired():
             return f"{_version(event)} expired; its replicas are removed unless they are pinned"
-        case events.ArtifactWithdrawn():
-            return f"{_version(event)} was withdrawn by the node that published it; files stay where they are"
-        case events.VersionLost():
-            return (
-                f"no living node holds {_version(event)}; version {event.fallback} is used until one returns"
-            )
         case events.TransferStarted():
             return f"{_version(event)} is being downloaded, {bytes_text(event.size)}"
-        case events.CertificateExpires():
-            return event.reason
         case events.DataSync():
             return _sync_sentence(event)
         case events.OrphanGamesRegistered():
@@ -219,8 +213,6 @@ def _sentence(event: Event) -> str:
             return f"{what}: {event.reason}; the next try is in {seconds_text(event.seconds)}"
         case events.BreakerClosed():
             return _WORKS.get(event.route, "{} can be reached again").format(event.name)
-        case events.TerminationNoticed():
-            return f"this machine is about to be terminated ({event.source}): copying its data to others"
         case events.DrainCompleted():
             left = f"; too few copies remain of {names_text(event.below)}" if event.below else ""
             return f"{count_text(event.copied, 'artifact was', 'artifacts were')} copied to other nodes{left}"
