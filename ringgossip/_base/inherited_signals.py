@@ -24,9 +24,3 @@ def unblock_signals() -> None:
     their mask: a job blocks SIGTERM so that its `ringgossip publish` can finish.
     """
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-
-
-def reset_inherited_signals() -> None:
-    """Do both, for an embedded peer."""
-    reset_sigchld()
-    unblock_signals()

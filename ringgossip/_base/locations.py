@@ -1,6 +1,7 @@
 """Where the local peer's data folder is. Separate from `config`, so that a client need not import that."""
 
 import os
+import shlex
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -62,8 +63,6 @@ def token_copy(data: Path, name: str) -> Path:
 
 def last_command(data: Path | str) -> list[str]:
     """Return the words of the command that last ran a peer on this data folder; none if that is unknown."""
-    import shlex
-
     try:
         with Path(data, LAST_COMMAND).open("rb") as file:
             return shlex.split(os.fsdecode(file.read(_MAX_COMMAND_BYTES).replace(b"\0", b"")))
@@ -127,7 +126,6 @@ def start_command(data: Path | str) -> str:
 
     If an enabled service runs that peer, return the command that starts the service.
     """
-
     if os.path.realpath(data) in service_folders():
         return "sudo systemctl start ringgossip"
     if words := last_command(data):
@@ -140,8 +138,6 @@ def start_command(data: Path | str) -> str:
 
 def service_folders() -> list[str]:
     """Return the folders that the enabled unit of `export systemd` names, among them its data folder."""
-    import shlex
-
     try:
         paths = _ENABLED_UNIT.read_text().partition("\nRequiresMountsFor=")[2].partition("\n")[0]
         return shlex.split(paths.replace("%%", "%"))

@@ -64,12 +64,10 @@ def _run(arguments: Sequence[str], process: object = None) -> int:
             raise only_error(group) from None
     except RinggossipError as error:
         return _fail(str(error), error.exit_code)
-    except click.exceptions.Abort:
+    except click.exceptions.Abort, KeyboardInterrupt:
         return _fail("stopped", INTERRUPTED)
     except click.ClickException as error:
         return _fail(_usage(error), error.exit_code)
-    except KeyboardInterrupt:
-        return _fail("stopped", INTERRUPTED)
     except UnicodeEncodeError as error:
         from ringgossip.cli.output import encoding_error
 

@@ -62,10 +62,6 @@ def _key_words_of(flags: Sequence[FolderFlag]) -> list[str]:
     return _key_words(shares, [flag for flag in flags if flag.key == "deliver"])
 
 
-def _words_of(flags: Sequence[FolderFlag]) -> list[str]:
-    return [word for flag in flags for word in flag.words] + _key_words_of(flags)
-
-
 def dropped_flags(config: "PeerConfig") -> list[str]:
     """Return the words of the previous start's folder flags that have no equivalent in `config`."""
     from ringgossip.config.folder_flags import has_folder
@@ -104,7 +100,8 @@ def with_earlier_folders(words: list[str], config: "PeerConfig") -> list[str]:
     if config.share or config.declares_shares or "--deliver" in words or "--inbox" in words:
         return words
     if config.deliver:
-        return words + _words_of([flag for flag in last_folder_flags(config.data) if flag.key == "share"])
+        shares = [flag for flag in last_folder_flags(config.data) if flag.key == "share"]
+        return words + [word for flag in shares for word in flag.words] + _key_words_of(shares)
     if file := dropped_config(words, config.data):
         words = [*words, "--config", file]
     return words + dropped_flags(config)

@@ -44,6 +44,17 @@ _MAX_UNLOGGED = 2**18  # events that wait for the JSON log; a lost member can ca
 _FLUSH_TIMEOUT = 0.5  # seconds to wait at shutdown for a slow reader of the events
 
 
+@contextlib.contextmanager
+def _without_collection() -> Iterator[None]:
+    """Collect no garbage until `tune_for_peer`. The imports make thousands of objects, and all stay."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+@_without_collection()
 def run(
     joining: "Joining",
     journal: Journal,
@@ -56,28 +67,6 @@ def run(
 
     `on_open` is called once, before the peer is announced as ready.
     """
-    with _without_collection():
-        return _run(joining, journal, as_json, verbose, flags, on_open)
-
-
-@contextlib.contextmanager
-def _without_collection() -> Iterator[None]:
-    """Collect no garbage until `tune_for_peer`. The imports make thousands of objects, and all stay."""
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
-
-
-def _run(
-    joining: "Joining",
-    journal: Journal,
-    as_json: bool,
-    verbose: bool,
-    flags: Mapping[str, Any],
-    on_open: "Callable[[Peer], None]",
-) -> int:
     import trio
 
     from ringgossip.cli.data_disk import check_data_disk

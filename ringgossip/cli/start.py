@@ -209,7 +209,7 @@ class _Invitation:
         self, data: Path, ours: NodeCertificate, rights: Mapping[str, Rights], journal: Journal, quiet: bool
     ) -> None:
         """`rights` are those that the user gave. With `quiet`, standard output is reserved for events."""
-        self._data, self._file, self._authority = data, data / JOIN_TOKEN, data / AUTHORITY
+        self._file, self._authority = data / JOIN_TOKEN, data / AUTHORITY
         self._ours, self._rights, self._journal = ours, rights, journal
         self._say = journal.log if quiet else partial(try_write, say)
         self._token: Token | None = None

@@ -34,12 +34,13 @@ def main() -> None:
         os.chdir(order.get("folder", "."))
     # The parent's own copy of ringgossip comes first: another copy may be installed elsewhere on the path.
     sys.path[:] = [order["package"], *order["path"]]
-    from ringgossip._base.inherited_signals import reset_inherited_signals
+    from ringgossip._base.inherited_signals import reset_sigchld, unblock_signals
     from ringgossip.config.loading import begin_loading
     from ringgossip.kinds import register_kind
     from ringgossip.strategies import register_strategy
 
-    reset_inherited_signals()
+    reset_sigchld()
+    unblock_signals()
 
     # Register the program's custom strategies and kinds first, because the configuration may refer to them.
     strategies, kinds = pickle.loads(b64decode(order["added"]))
