@@ -12,7 +12,6 @@ import resource
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from importlib.resources import files
 from itertools import accumulate
 from typing import Any
@@ -132,17 +131,22 @@ _RUN_GAUGES = {
 _NO_LETTER = re.compile(r"[^a-z0-9_]")
 
 
-@dataclass(eq=False, repr=False)
 class PeerCollector(Collector):
-    """Exports one peer's statistics as metrics."""
+    """Exports one peer's statistics as metrics. `gauges` returns name -> (help text, value)."""
 
-    _node: str
-    _tally: Tally
-    _counters: Callable[[], Mapping[str, int]]
-    _gauges: Callable[[], Mapping[str, tuple[str, float]]]  # name -> (help text, value)
-    _queue: Callable[[], Mapping[str, int]]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        node: str,
+        tally: Tally,
+        counters: Callable[[], Mapping[str, int]],
+        gauges: Callable[[], Mapping[str, tuple[str, float]]],
+        queue: Callable[[], Mapping[str, int]],
+    ) -> None:
+        self._node = node
+        self._tally = tally
+        self._counters = counters
+        self._gauges = gauges
+        self._queue = queue
         self.run: Mapping[str, Sequence[Mapping[str, Any]]] = {}  # as of this scrape
 
     def collect(self) -> Iterable[Metric]:

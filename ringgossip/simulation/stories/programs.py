@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
 from random import Random
@@ -19,19 +18,24 @@ from ringgossip.simulation.users.user import User
 from ringgossip.simulation.world import World
 
 
-@dataclass(eq=False, repr=False)
 class Programs:
     """The programs of all machines of a story. The loss of its disk ends a program."""
 
-    _story: Story
-    _world: World
-    _users: Sequence[User]
-    _chores: Sequence[Chores]
-    _witness: Witness | None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        story: Story,
+        world: World,
+        users: Sequence[User],
+        chores: Sequence[Chores],
+        witness: Witness | None,
+    ) -> None:
+        self._story = story
+        self._world = world
+        self._users = users
+        self._chores = chores
+        self._witness = witness
         self._by_machine: dict[int, list[Program]] = {}
-        self._world.on_wipe.append(self._wiped)
+        world.on_wipe.append(self._wiped)
 
     def schedule(self, task: Checkpoints, generator: Random) -> None:
         """Schedule the start of a program on each of the task's peers."""

@@ -4,7 +4,6 @@ Copying takes no time, and a private copy stays until its version goes.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
 from ringgossip._base.signature import Signature
@@ -17,19 +16,24 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.users.user import User
 
 
-@dataclass(eq=False, repr=False)
 class CommittedFolder:
-    """One entry, during one run of its peer. `_scan` returns the files that it selects."""
+    """One entry, during one run of its peer. `scan` returns the files that it selects."""
 
-    share: ShareFolder
-    _user: User
-    _core: PeerCore
-    _clock: Callable[[], float]
-    _scan: Callable[[], dict[str, Signature]]
-
-    def __post_init__(self) -> None:
-        self._commits = Commits(self.share.kind, self._core)
-        if (stored := self._user.journal(self.share)) is not None:
+    def __init__(
+        self,
+        share: ShareFolder,
+        user: User,
+        core: PeerCore,
+        clock: Callable[[], float],
+        scan: Callable[[], dict[str, Signature]],
+    ) -> None:
+        self.share = share
+        self._user = user
+        self._core = core
+        self._clock = clock
+        self._scan = scan
+        self._commits = Commits(share.kind, core)
+        if (stored := user.journal(share)) is not None:
             self._commits.restore(stored)
         self._changes()
 

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from random import Random
 from string import ascii_lowercase
 from typing import Final
@@ -21,19 +21,27 @@ _GROWS_EVERY: Final = 2.0  # seconds, at most, between two writes to an open fil
 _Steps = Iterator[float]  # the seconds until the program's next step
 
 
-@dataclass(eq=False, repr=False)
 class Program:
     """Carries out one `checkpoints` task on one machine, and reports each step to `history`."""
 
-    _task: Checkpoints
-    _world: World
-    _index: int
-    _files: Files
-    history: SaveHistory
-    _random: Random
-    _commit: Callable[[], bool] | None  # It is called after each save, and returns whether that worked.
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        task: Checkpoints,
+        world: World,
+        index: int,
+        files: Files,
+        history: SaveHistory,
+        random: Random,
+        commit: Callable[[], bool] | None = None,
+    ) -> None:
+        """It calls `commit` after each save, which returns whether that worked."""
+        self._commit = commit
+        self.history = history
+        self._task = task
+        self._world = world
+        self._index = index
+        self._files = files
+        self._random = random
         self._number = 1  # of the save that is being written, or comes next
         self._kept: list[list[str]] = []  # the new names of each finished save, with those of killed ones
         self._begun: list[str] = []  # the new names since the last finished save
