@@ -199,12 +199,17 @@ class DeliveryOrder:
             return False
         return query.is_readable_here(record) or query.wants_now_or_later(record)
 
+    def _is_coming(self, record: Record) -> bool:
+        """Return whether a version has a living holder, and this node accepts it and can store it."""
+        query = self._query
+        if query.failed_tries(record.key) or not query.our_verdict(record):
+            return False
+        return query.winning_version([record]) == record
+
     def _holds_up(self, line: _Line, slot: Slot, record: Record, now: float) -> bool:
         if not self._is_lacking(slot, record, now):
             return False
-        query = self._query
-        is_here = query.is_readable_here(record)
-        if is_here or (query.our_verdict(record) and query.winning_version([record]) == record):
+        if self._query.is_readable_here(record) or self._is_coming(record):
             line.stuck_since = math.inf
             return True
         line.stuck_since = min(line.stuck_since, now)

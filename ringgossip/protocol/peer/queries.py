@@ -245,6 +245,7 @@ class Queries(MemberQueries):
         self.flowing_downloads = m.transfer.progress.flowing
         self.is_small_download = m.transfer.is_small
         self.awaits_disk = m.transfer.progress.awaits_disk
+        self.failed_tries = m.transfer.backlog.backoff.tries
         self.refused_downloads = m.transfer.progress.refused
         self.bytes_in_flight = m.transfer.scheduler.bytes_in_flight
         self.first_waiting_downloads = waiting.first

@@ -7,6 +7,7 @@ import time
 import pytest
 import trio
 
+from ringgossip._base import disks
 from ringgossip.events import ArtifactDelivered
 from tests.helpers.mirrors.committing import shown, write
 from tests.helpers.virtual.bucket_restores import add_bucket
@@ -171,6 +172,22 @@ async def test_marker_waits_for_a_lost_part_of_its_folder_while_other_files_go_o
     assert any("_SUCCESS waits for out/day=1/part" in found["text"] for found in b.peer.status()["problems"])
     await start(a)
     await trio.sleep(120)
+    assert shown(b, "dataset") == shown(a, "dataset")
+
+
+@on(a={"share": [DATA]}, b={"deliver": [DATA], "disk": {"min_free_bytes": 10**5, "floor_bytes": 10**5}})
+async def test_part_without_room_holds_up_only_the_marker_for_good(start, a, b):
+    def usage(path, found):
+        free = (256 << 20) + LARGE // 2  # A peer leaves 256 MiB free.
+        return disks.Usage(2 * free, free, free) if path.is_relative_to(b.disk) else found
+
+    await begin(a)
+    with disks.limited(usage):
+        for name, size in {"out/part": LARGE, "out/_SUCCESS": 0, "other": 10}.items():
+            finish(a, name, size)
+        await trio.sleep(200)
+        assert shown(b, "dataset").keys() == {"other"}
+    await trio.sleep(400)
     assert shown(b, "dataset") == shown(a, "dataset")
 
 
