@@ -23,6 +23,7 @@ from itertools import islice
 from posixpath import basename, dirname, join
 from typing import Final, NamedTuple
 
+from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import Record
 
 COMMITTED: Final = "committed"  # the metadata key of the files of a commit
@@ -35,6 +36,7 @@ _NAMED_AMONG_MANY: Final = 2  # Each further name makes every walk through the s
 _WHOLE_NAME: Final = "\\"
 
 Partners = Mapping[str, bytes]  # the start of a root, by name
+SaveId = tuple[str, str, int]  # kind, origin and `published_at`
 
 
 class SavedFile(NamedTuple):
@@ -60,6 +62,13 @@ def is_same_save(record: Record, other: Record) -> bool:
         return False
     is_simultaneous = record.attrs.published_at == other.attrs.published_at
     return is_simultaneous and bool(record.attrs.partners and other.attrs.partners)
+
+
+def overwriting_save(record: Record) -> SaveId | None:
+    """Return the save of a large file that each save overwrites; None for any other file."""
+    if not record.attrs.partners or not record.is_overwritten or record.size <= TINY_BYTES:
+        return None
+    return record.kind, record.origin, record.attrs.published_at
 
 
 def writing_order(record: Record) -> tuple[int, bool, int]:

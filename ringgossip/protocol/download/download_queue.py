@@ -23,6 +23,7 @@ from math import log
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import SaveId, overwriting_save
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Out, RandomSource
 
@@ -48,6 +49,7 @@ class DownloadQueue:
         self._latest: dict[str, list[tuple[int, int, QueueEntry]]] = {kind: [] for kind in self._heaps}
         self._serial = 0
         self._deferred: dict[ArtifactKey, Record] = {}
+        self._by_save: dict[SaveId, dict[ArtifactKey, None]] = {}  # the entries with an `overwriting_save`
 
     def __len__(self) -> int:
         return sum(map(len, self._entries.values())) + len(self._deferred)
@@ -99,7 +101,11 @@ class DownloadQueue:
         """Queue an entry. One that was taken keeps its order."""
         record = entry[-1]
         entries, heap = self._entries[record.kind], self._heaps[record.kind]
+        if record.key in entries:
+            self._unindex(entries[record.key])
         entries[record.key] = entry
+        if (save := overwriting_save(record)) is not None:
+            self._by_save.setdefault(save, {})[record.key] = None
         heappush(heap, entry)
         if len(heap) > 64 + 4 * len(entries):
             heap[:] = entries.values()
@@ -117,7 +123,7 @@ class DownloadQueue:
 
     def leave(self, key: ArtifactKey) -> None:
         """Remove an artifact from the queue."""
-        self._entries.get(key.kind, {}).pop(key, None)
+        self.take_artifact(key)
         self._deferred.pop(key, None)
 
     def first_rank(self, kind: str) -> int | None:
@@ -139,19 +145,39 @@ class DownloadQueue:
         entries = self._entries[kind]
         if may_be_oldest and self._turns[kind] >= _OLDEST_EVERY:
             self._turns[kind] = 0
-            return entries.pop(next(iter(entries)))
+            return self._pop(next(iter(entries)))
         latest = self._latest[kind]
         while latest and not self._is_live(latest[0][-1]):
             heappop(latest)
         if latest and latest[0][0] == rank and self._turns[kind] % 2:
-            return entries.pop(heappop(latest)[-1][-1].key)
+            return self._pop(heappop(latest)[-1][-1].key)
         entry = heappop(self._heaps[kind])
         self._clocks[kind, entry[0], entry[1]] = entry[2]
-        return entries.pop(entry[-1].key)
+        return self._pop(entry[-1].key)
 
     def take_artifact(self, key: ArtifactKey) -> QueueEntry | None:
         """Remove and return an artifact's entry out of turn; None if it is not queued, or is deferred."""
-        return self._entries[key.kind].pop(key, None)
+        if key not in self._entries.get(key.kind, ()):
+            return None
+        return self._pop(key)
+
+    def take_from_save(self, save: SaveId) -> QueueEntry | None:
+        """Remove and return an entry with this `overwriting_save` out of turn; None if there is none."""
+        if save not in self._by_save:
+            return None
+        return self._pop(next(iter(self._by_save[save])))
+
+    def _pop(self, key: ArtifactKey) -> QueueEntry:
+        entry = self._entries[key.kind].pop(key)
+        self._unindex(entry)
+        return entry
+
+    def _unindex(self, entry: QueueEntry) -> None:
+        record = entry[-1]
+        if (save := overwriting_save(record)) is not None:
+            del self._by_save[save][record.key]
+            if not self._by_save[save]:
+                del self._by_save[save]
 
 
 class RetryBackoff:

@@ -9,6 +9,8 @@
   holder serves must not keep its slot.
 - A shard waits while its model's earlier save is being downloaded. On a slow link each shard would otherwise
   skip other saves, and they would never make a whole one.
+- For the same reason, the shards of a save start together, even if they outnumber the slots. A holder keeps
+  an overwritten version only for a download that has begun.
 - The download of a preview (`protocol/previews.py`) goes on as that of its signed version, once that has its
   turn. It is never parked or retried.
 - An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
@@ -23,7 +25,7 @@ from operator import attrgetter
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import Record
-from ringgossip.content.saves import partners_of
+from ringgossip.content.saves import is_same_save, partners_of
 from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
@@ -95,9 +97,28 @@ class Lifecycle:
                     self._backlog.turns.check(entry[-1])  # It waits for a source, a quota or the disk.
             for entry in postponed:
                 self._backlog.queue.put_back(entry)
+        out += self._start_rest_of_saves(now)
         return out + self._scheduler.fill(now)
 
-    def _give_turn(self, entry: QueueEntry, postponed: list[QueueEntry], now: float) -> Out:
+    def _start_rest_of_saves(self, now: float) -> Out:
+        """Start the queued files of the saves under way, before the next save overwrites them."""
+        out: Out = []
+        postponed: list[QueueEntry] = []
+        for save in list(self._slots.saves):
+            while self._slots.may_share_slot(save) and not postponed:
+                entry = self._backlog.queue.take_from_save(save)
+                if entry is None:
+                    break
+                out += self._give_turn(entry, postponed, now, shares_slot=True)
+                if entry[-1].key not in self._slots.by_key and not postponed:
+                    self._backlog.turns.check(entry[-1])
+            if postponed:
+                self._backlog.queue.put_back(postponed.pop())
+        return out
+
+    def _give_turn(
+        self, entry: QueueEntry, postponed: list[QueueEntry], now: float, *, shares_slot: bool = False
+    ) -> Out:
         """Start a version that was taken from the queue, or let it wait: for another one, in `postponed`."""
         record = entry[-1]
         if not self._availability.is_served(record, holders := self._availability.candidates(record), now):
@@ -122,7 +143,7 @@ class Lifecycle:
                 self._backlog.enqueue(same_root.record, now)
         verdict = self._demand.may_receive(record)
         if verdict:
-            out += self.start(record, entry[4], now)
+            out += self.start(record, entry[4], now, shares_slot=shares_slot)
         elif isinstance(verdict, Refusal):
             # The policy refuses this version for now, and calls `want` again once it is allowed.
             out += _stalled(record, verdict.sentence)
@@ -146,10 +167,17 @@ class Lifecycle:
     def _is_of_same_files(self, pulled: Record, record: Record) -> bool:
         """Return whether two saves have a name in common, as `model_5.pt` and `model_8.pt` have `last.pt`."""
         is_partner = pulled.name in partners_of(record)
-        if not (is_partner or (record.size > TINY_BYTES and record.name in partners_of(pulled))):
+        if not (is_partner or (record.size > TINY_BYTES and self._is_in_save_of(pulled, record))):
             return False
         # This test comes last: it is slow, and each queued file meets each running download.
         return self._demand.is_for_others(record) or not self._demand.is_for_others(pulled)
+
+    def _is_in_save_of(self, pulled: Record, record: Record) -> bool:
+        """Return whether the save of `pulled` has a record's name. Its partners are only about a dozen."""
+        if record.name in partners_of(pulled):
+            return True
+        held = self._demand.held_version(record.key)
+        return held is not None and is_same_save(held, pulled)
 
     def _last_served(self, pull: Pull, now: float) -> float:
         """Return when a download last advanced. A model also does while it queues on a link or our limit."""
@@ -188,10 +216,11 @@ class Lifecycle:
             out.append(self._finalising(record))
         return out
 
-    def start(self, record: Record, urgency: float, now: float) -> Out:
+    def start(self, record: Record, urgency: float, now: float, *, shares_slot: bool = False) -> Out:
         """Begin a download by reserving its space."""
         lane = self._demand.lane(record)
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
+        pull.shares_slot = shares_slot
         pull.from_bucket = self._availability.from_bucket(record)
         pull.reserves_source = _may_go_soon(record)
         self._slots.add(pull)

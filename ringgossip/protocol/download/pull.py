@@ -105,6 +105,7 @@ class Pull:
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     stripes: Stripes | None = None  # None if this node has no zone
     newer: Record | None = None
+    shares_slot: bool = False  # with the other files of its save (see `lifecycle`)
     has_moved: bool = False  # It took over the slot of an earlier version (see `lifecycle`).
     reserves_source: bool = False  # Holders are asked to keep the version, however few chunks it has.
     from_bucket: bool = False  # The manifest and the chunks come from the bucket, as if copied locally.

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import overwriting_save
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Finalise, Out, RandomSource, RouteFailed, Send
@@ -239,7 +240,13 @@ class Transfer:
                     return []
             self.backlog.backoff.leave(record.key)
             self.backlog.enqueue(record, now)
-        return self._lifecycle.advance(now) if self._slots.has_room(record.kind) else []
+        return self._advance_for(record, now)
+
+    def _advance_for(self, record: Record, now: float) -> Out:
+        """Start downloads, unless a version that was just queued has to wait anyway."""
+        if self._slots.has_room(record.kind) or self._slots.may_share_slot(overwriting_save(record)):
+            return self._lifecycle.advance(now)
+        return []
 
     def _want_during(self, pull: Pull, record: Record, now: float) -> Out:
         """Want a version of an artifact that is being downloaded."""
@@ -374,7 +381,7 @@ class Transfer:
         if parked is None and not is_awaited and self._availability.name_of(peer) != record.origin:
             return []  # only the origin's confirmation changes its position in the queue
         self.backlog.enqueue(record, now)
-        return self._lifecycle.advance(now) if self._slots.has_room(record.kind) else []
+        return self._advance_for(record, now)
 
     # --- time ---------------------------------------------------------------------------------------
 

@@ -240,3 +240,17 @@ def test_backup_of_skipped_files_does_not_hold_a_slow_worker_back(tmp_path, fold
         assert max(lags) <= 7, str(lags)
 
     story(tmp_path)
+
+
+@on(trainer=MIRROR, worker=SLOW)
+async def test_slow_worker_gets_whole_saves_of_more_overwritten_shards_than_slots(start, trainer, worker):
+    (trainer.work / "models").mkdir(exist_ok=True)
+    seen = set()
+    for step in range(1, 13):
+        for rank in range(40):
+            (trainer.work / f"models/rank{rank}.bin").write_bytes(b"%03d" % step + os.urandom(70_000))
+        await trio.sleep(16)  # The link takes 42 s for a save.
+        steps = {(worker.work / "models" / name).read_bytes()[:3] for name in tree(worker)}
+        assert len(steps) <= 1
+        seen |= steps
+    assert len(seen) >= 2

@@ -66,6 +66,7 @@ class LocalDemand:
         self._rules = rules
         self._flags = flags
         self._versions = versions
+        self.held_version = versions.visible
         self._room_for_backup = room_for_backup
         self._requests: dict[ArtifactKey, VersionRequest] = {}
         self._gaps_of = gaps_of
