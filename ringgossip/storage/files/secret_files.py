@@ -8,6 +8,7 @@ A token also counts inside a text, such as a job script with `ringgossip join TO
 Only the start of a file is read, whatever its size: a log that was withheld stays so when it grows.
 """
 
+import codecs
 import json
 import re
 from collections.abc import Callable, Iterable
@@ -80,8 +81,8 @@ class CredentialNames:
 
 def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
     """Return which secret this content is, as a reason not to send it; empty if it is none."""
-    if b"\0" in content:
-        return ""  # Binary data, which is slow to decode.
+    if _is_binary(content):
+        return ""  # A checkpoint that has stored its program's arguments must still travel.
     text = content.decode("utf-8-sig", errors="replace").strip()
     if _TOKEN.search(text) or _WRAPPED_TOKEN.fullmatch(text):
         return "it has a token that admits machines to a cluster"
@@ -92,16 +93,28 @@ def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: F
     return ""
 
 
+def _is_binary(content: bytes) -> bool:
+    """A log has zero bytes too, once it was cleared while its writer kept its offset."""
+    if b"\0" not in content:
+        return False
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(content)  # It may end inside a character.
+    except UnicodeDecodeError:
+        return True
+    return False
+
+
 def _is_private_key(text: str) -> bool:
     between_blocks = _PEM_BLOCK.sub("\n", text).splitlines()
     return bool(_PRIVATE_KEY.search(text)) and all(map(_PEM_ATTRIBUTE.fullmatch, between_blocks))
 
 
 def _json_strings(text: str) -> list[str]:
-    """Return the strings among the values of a JSON object, such as the key of a cloud's service account."""
+    """Return the string values of all objects in a JSON text, such as the key of a service account."""
+    objects: list[dict[str, object]] = []
     with suppress(ValueError, RecursionError):
-        if isinstance(parsed := json.loads(text), dict):
-            return [value for value in parsed.values() if isinstance(value, str)]
+        json.loads(text, object_hook=objects.append)
+        return [value for found in objects for value in found.values() if isinstance(value, str)]
     return []
 
 

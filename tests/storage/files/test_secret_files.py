@@ -1,6 +1,7 @@
 """Which files are secrets, and which only look like one."""
 
 import json
+import pickle
 import sqlite3
 from contextlib import closing
 
@@ -45,7 +46,16 @@ def test_log_with_a_token_stays_a_secret_when_it_grows(tmp_path, token):
 
 def test_key_of_a_service_account_is_a_secret():
     account = {"type": "service_account", "private_key": PRIVATE.decode(), "expires": None}
-    assert secret_in(json.dumps(account, indent=2).encode()) == "it is a private key"
+    for config in (account, {"buckets": [account]}):
+        assert secret_in(json.dumps(config, indent=2).encode()) == "it is a private key"
+
+
+def test_zero_bytes_hide_no_token_in_a_log(token):
+    assert "token" in secret_in(bytes(100) + b"ringgossip\0join\0%s\0 caf\xc3" % token)
+
+
+def test_checkpoint_that_has_stored_its_arguments_is_sent(token):
+    assert not secret_in(pickle.dumps({"join": token.decode(), "lr": 0.5}))
 
 
 def test_corpus_may_quote_a_key():
