@@ -2,6 +2,7 @@
 
 import json
 import os
+from codecs import BOM_UTF8
 from typing import BinaryIO, Final
 
 import msgpack
@@ -121,7 +122,8 @@ def check_json(file: BinaryIO, size: int) -> Verdict:
 
     The values inside end with that bracket too, so only parsing shows a cut right after one of them.
     """
-    bracket = b"}" if file.read(1) == b"{" else b"]"
+    start = file.read(_STEP_BYTES).removeprefix(BOM_UTF8)
+    bracket = b"}" if start.startswith(b"{") else b"]"
     end = _tail(file, size, _STEP_BYTES).rstrip(b", \t\r\n")
     if end.endswith(b"\n" + bracket):
         return (
@@ -131,12 +133,12 @@ def check_json(file: BinaryIO, size: int) -> Verdict:
     if looks_closed and size > _MAX_JSON_BYTES:
         return Verdict.UNKNOWN
     file.seek(0)
-    head = file.read(_MAX_JSON_BYTES)
-    if b"\n{" in head:
+    head = file.read(_MAX_JSON_BYTES).decode("utf-8-sig", errors="replace")
+    if "\n{" in head:
         return Verdict.UNKNOWN  # JSON Lines or a trace, which are sent while they grow
     try:
         # The quote ends a string that was cut, so that the parser reaches the end of the file.
-        json.JSONDecoder(object_hook=_discard).raw_decode(head.decode("latin-1") + '"')
+        json.JSONDecoder(object_hook=_discard).raw_decode(head + '"')
     except json.JSONDecodeError as error:
         has_other_syntax = error.pos < len(head)  # such as a comment
         return Verdict.UNKNOWN if looks_closed and has_other_syntax else Verdict.TRUNCATED

@@ -89,7 +89,8 @@ FORMATS: Final = (
         end_markers.check_json,
         None,
         (".json",),
-        rb'\{\s*"|\[\s*([\[{"]|-?[\d.]+,)',  # A log's line may begin with a time in brackets.
+        # A log's line may begin with a bracket too, so an array needs a first value.
+        rb'(\xef\xbb\xbf)?(\{\s*"|\[\s*([\[{"]|-?([\d.]+([eE][-+]?\d+)?|NaN|Infinity|null|true|false),))',
         is_checkpoint=False,
     ),
     Format("msgpack file", end_markers.check_msgpack, None, (".msgpack",), rb".", is_checkpoint=False),

@@ -100,10 +100,11 @@ STATE = {
 
 
 @pytest.mark.parametrize("indent", [None, 2])
-@pytest.mark.parametrize("value", [STATE, [STATE, [STATE]], [0.5, [0.25], 1e-7]])
-def test_json_is_truncated_also_after_an_inner_bracket(value, indent):
-    whole = json.dumps(value, indent=indent).encode()
-    assert [length for length in range(8, len(whole)) if not is_truncated(whole[:length], ".json")] == []
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("value", [STATE, [STATE, [STATE]], [1e-5, [0.25], 0.5], [None, [True], "ü"]])
+def test_json_is_truncated_also_after_an_inner_bracket(value, indent, encoding):
+    whole = json.dumps(value, indent=indent, ensure_ascii=False).encode(encoding)
+    assert [length for length in range(13, len(whole)) if not is_truncated(whole[:length], ".json")] == []
     assert not is_truncated(whole, ".json")
 
 
