@@ -5,7 +5,7 @@ import resource
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-_USUAL_LIMIT = 1024  # No more, because the programs of `run:` inherit it, and may use `select`.
+_WANTED_LIMIT = 4096  # No more, because the programs of `run:` inherit it, and may close each possible one.
 
 
 @contextmanager
@@ -19,10 +19,15 @@ def open_fd(path: str | os.PathLike[str], flags: int, mode: int = 0o777) -> Iter
 
 
 def raise_descriptor_limit() -> None:
-    """macOS starts a process with 256 descriptors, fewer than a peer needs for fifty others."""
+    """Raise the soft limit, as far as the hard one allows.
+
+    Linux starts a process with 1,024 descriptors, too few to follow the files of 200 writers. macOS gives it
+    256, too few for fifty other peers.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < _USUAL_LIMIT:
+    wanted = _WANTED_LIMIT
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
         with suppress(OSError, ValueError):
-            resource.setrlimit(
-                resource.RLIMIT_NOFILE, (hard if 0 <= hard < _USUAL_LIMIT else _USUAL_LIMIT, hard)
-            )
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
