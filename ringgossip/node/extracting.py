@@ -126,9 +126,8 @@ class Extractor:
 
     async def _carry_out(self, job: ExtractJob) -> None:
         target = self._store.temporary_path()
-        records = job.predecessor, job.successor
         try:
-            lacking = await read_verified(self._engine, records, partial(self._compare, job, target))
+            lacking = await self._write(job, target)
             extract = await self._publish(job.predecessor, target) if lacking else None
         except (sqlite3.Error, OSError, RinggossipError, UnicodeError) as error:
             is_final = isinstance(error, Unextractable) or not is_transient(error)
@@ -137,6 +136,10 @@ class Extractor:
             self._engine.perform(self._core.extracted(job, extract, trio.current_time()))
         with suppress(OSError):
             await self._engine.pools.chores.call(target.unlink)
+
+    async def _write(self, job: ExtractJob, target: Path) -> int:
+        records = job.predecessor, job.successor
+        return await read_verified(self._engine, records, partial(self._compare, job, target))
 
     def _compare(self, job: ExtractJob, target: Path) -> int:
         """Write the extract; raise `_Changed` unless both files kept their verified bytes. Blocks."""
