@@ -43,7 +43,7 @@ from ringgossip.storage.published.originals import can_find_writers
 _MIN_FILES: Final = 64  # The files that changed last are followed, however long ago that was.
 # Further ones are followed for this long after a change, because a large machine has a writer on each core.
 _ACTIVE_SECONDS: Final = 3600.0
-_MAX_FILES: Final = 512  # Each scan checks each of them.
+_MAX_FILES: Final = 512  # Each whole scan checks each of them.
 _DESCRIPTORS_PER_FILE: Final = 8  # A file takes two, and together they may take a quarter of our limit.
 _MAX_WARNINGS: Final = 20
 _WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
@@ -115,7 +115,8 @@ class Departures:
         for name in [name for name in (self._found if examined is None else examined) if name not in files]:
             self._found.pop(name, None)
         self._found.update(files)
-        for name, file in list(self._files.items()):
+        for name in self._names_to_check(examined):
+            file = self._files[name]
             seen = self._attempts.settling.seen.get(name)
             done = None if seen is None else seen.done
             fate = self._fate(name, file, changed)
@@ -141,11 +142,20 @@ class Departures:
             if departure.is_followed or not self._is_back(departure)
         }
 
+    def _names_to_check(self, examined: Collection[str] | None) -> list[str]:
+        """Return the followed files that may have left. A partial scan must not cost a call for each."""
+        names = list(self._files)
+        if examined is None:
+            return names
+        earlier = set(names[:-_MIN_FILES]).intersection(examined)
+        return [*sorted(earlier), *names[-_MIN_FILES:]]
+
     def _release_idle_files(self) -> None:
         active_since = monotonic() - _ACTIVE_SECONDS
         for name in list(self._files)[:-_MIN_FILES]:
-            if self._files[name].changed_at < active_since:
-                del self._files[name]
+            if self._files[name].changed_at >= active_since:
+                return
+            del self._files[name]
 
     def _is_back(self, departure: _Departure) -> bool:
         """The next file may get the inode of one that was moved to another disk, but begins smaller."""
