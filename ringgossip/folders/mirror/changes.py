@@ -113,14 +113,17 @@ class FileChanges:
         """Return whether a file has been unchanged for the settle time."""
         return now >= self._settling.seen[name].since + self._settle
 
+    def is_marked(self, name: str) -> bool:
+        """Return whether the writer has marked a name as final, as `.metadata` does for its folder."""
+        return self._findings.is_marked(name, self._settling.seen[name].signature)
+
     def is_closed(self, name: str) -> bool:
         """Return whether the writer is known to have finished with a file.
 
         Either the writer has marked it as final, by renaming it into place for example, or no process has it
         open for writing and this entry's settings accept that as evidence.
         """
-        seen = self._settling.seen[name]
-        if self._findings.is_marked(name, seen.signature):
+        if self.is_marked(name):
             return True
         return self._settling.share.finishes_early and name in self._findings.without_writer
 

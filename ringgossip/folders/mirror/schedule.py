@@ -324,9 +324,14 @@ class Schedule:
 
         They are sent at a moment when none is being written: once per settle time, and for a drain.
         """
-        # A name with a final slash is a folder that is sent as a unit. It must settle first, or a log that
-        # grows inside it would have the whole folder copied each time.
-        names = [name for name in names if not name.endswith("/") or self._changes.has_settled(name, now)]
+        # A name with a final slash is a folder that is sent as a unit. It must settle or get its last file
+        # first, or a log that grows inside it would have the whole folder copied each time. The folders go
+        # together, since they may be the model and the optimizer of one save.
+        unsettled = {
+            name for name in names if name.endswith("/") and not self._changes.has_settled(name, now)
+        }
+        if not all(map(self._changes.is_marked, unsettled)):
+            names = [name for name in names if name not in unsettled]
         quiet = now - max((self._settling.seen[name].since for name in names), default=now)
         is_closed = quiet >= QUIET_SECONDS and all(map(self._changes.is_closed, names))
         is_due = (

@@ -10,7 +10,7 @@ import trio
 
 from ringgossip.errors import OperationFailed
 from ringgossip.node.sharing.scanning import Findings
-from tests.helpers.mirrors.distributed_checkpoints import SHARDS, save_shards, sizes
+from tests.helpers.mirrors.distributed_checkpoints import METADATA, SHARDS, save_shards, sizes
 from tests.helpers.mirrors.mirror_run import REST, Run, files, full, on_peers, restart, write
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.quiet import until_quiet
@@ -28,6 +28,20 @@ async def test_shards_of_two_distributed_saves_never_mix(run: Run) -> None:
     assert sizes(run, "last/*.distcp") == [100, 100]
     await save_shards(run, size=300)
     assert sizes(run, "last/*.distcp") == [300, 300]
+
+
+@on_peers()
+async def test_distributed_saves_arrive_although_their_folder_never_settles(run: Run) -> None:
+    seen = set()
+    for size in range(100, 125):
+        await run.save(*(f"last/{shard}" for shard in SHARDS), size=size, rest=0.5)
+        (run.folder / "last/.metadata").write_bytes(METADATA)
+        virtual_time.touch(run.folder / "last/.metadata")
+        await trio.sleep(2)
+        delivered = set(sizes(run, "last/*.distcp"))
+        assert len(delivered) <= 1
+        seen |= delivered
+    assert len(seen) >= 3
 
 
 @on_peers()
