@@ -86,3 +86,21 @@ def test_threads_share_two_arenas_unless_the_operator_chose(chosen: dict[str, st
         timeout=60,
     )
     assert done.stderr.count("Arena ") == arenas
+
+
+FRAGMENTED = """
+from pathlib import Path
+from ringgossip._base import scheduling
+scheduling.tune_for_peer()
+buffers = [b"x" * (64 << 10) + b"x" for _ in range(600)]
+buffers = buffers[::20]
+for release in (lambda: None, scheduling.release_free_memory):
+    release()
+    print(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc can release them")
+def test_freed_buffers_between_used_ones_return_to_the_kernel() -> None:
+    before, after = map(int, subprocess.check_output([sys.executable, "-c", FRAGMENTED], timeout=60).split())
+    assert before - after > 20_000  # KiB

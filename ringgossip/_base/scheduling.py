@@ -1,10 +1,12 @@
 """Set up a process that only runs a peer: its memory management and its CPU scheduling policy."""
 
+import ctypes
 import gc
 import os
 from contextlib import suppress
 
 _M_ARENA_MAX = -8  # from glibc's malloc.h
+_glibc: ctypes.CDLL | None = None  # stays None with another C library, and in a user's own process
 
 
 def tune_for_peer() -> None:
@@ -12,6 +14,10 @@ def tune_for_peer() -> None:
     # A peer allocates many objects but creates few reference cycles, so collect less often.
     gc.freeze()
     gc.set_threshold(10_000)
+    global _glibc
+    with suppress(ValueError, OSError):
+        if os.confstr("CS_GNU_LIBC_VERSION"):
+            _glibc = ctypes.CDLL(None)
     _share_malloc_arenas()
     # With `SCHED_BATCH` a thread gets its usual share of the CPU, but does not preempt a worker whenever it
     # wakes up; see sched(7). A policy that the operator chose stays.
@@ -32,8 +38,15 @@ def _share_malloc_arenas() -> None:
     """
     if "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", ""):
         return
-    with suppress(ImportError, AttributeError, ValueError, OSError):  # Other C libraries need no limit.
-        if os.confstr("CS_GNU_LIBC_VERSION"):
-            import ctypes
+    if _glibc is not None:  # Other C libraries need no limit.
+        _glibc.mallopt(_M_ARENA_MAX, 2)
 
-            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
+
+def release_free_memory() -> None:
+    """Return the free pages inside the heap to the kernel, after `tune_for_peer`; see malloc_trim(3).
+
+    `free` shrinks a heap only from its top. So each burst that needs more buffers than any before would add
+    megabytes for good. This takes a few milliseconds.
+    """
+    if _glibc is not None:
+        _glibc.malloc_trim(0)

@@ -9,6 +9,7 @@
 - Disk usage is reported to the core, which uses it to decide what this peer accepts.
 - A data folder that is not writable, or was removed, is reported for as long as the problem lasts.
 - Certificate expiry is reported in advance, because no peer accepts an expired certificate.
+- Freed memory is returned to the kernel.
 """
 
 import math
@@ -24,6 +25,7 @@ import trio
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import is_file
+from ringgossip._base.scheduling import release_free_memory
 from ringgossip._base.text import names_text, quoted
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import Record
@@ -51,6 +53,7 @@ FOLDER_INTERVAL = 30.0
 CERTIFICATE_INTERVAL = 3600.0
 CERTIFICATE_WARNING = 30 * 86400.0
 _WARN_INTERVAL = 86400.0
+_RELEASE_INTERVAL = 60.0
 _STARTUP_DELAY = 0.5  # gives the program that opened this peer time to start listening for events
 
 
@@ -75,6 +78,12 @@ class Housekeeping:
             nursery.start_soon(self._watch_certificate)
             nursery.start_soon(self._watch_folder)
             nursery.start_soon(self._scrub)
+            nursery.start_soon(self._release_memory)
+
+    async def _release_memory(self) -> None:
+        while True:
+            await next_tick(_RELEASE_INTERVAL)
+            release_free_memory()
 
     # --- copies ---------------------------------------------------------------------------
 
