@@ -34,7 +34,7 @@ from ringgossip.content.successions import DECISION
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
-from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, TruncatedSave, Unfinished
+from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading, TruncatedSave, Unfinished
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
@@ -362,8 +362,10 @@ class Publisher:
             # The next save has overtaken this one. A refusal would let the other files leave without it.
             failure = OperationFailed if what.earlier is None else Unfinished
             raise failure(f"{what.source} changed while it was read")
-        # The check follows the reading, so that it sees at least what was read.
-        if secret := secret_at(readable, prepared.size, self._engine.is_gossip_key):
+        # The check follows the reading, so that it sees at least what was read. Opening a database here would
+        # drop the locks of a program that runs this peer in its own process.
+        is_database = prepared.evidence is Evidence.SNAPSHOT
+        if not is_database and (secret := secret_at(readable, prepared.size, self._engine.is_gossip_key)):
             store.discard(prepared)
             raise IsSecret(what.source, secret)
         for share in self._engine.config.share:

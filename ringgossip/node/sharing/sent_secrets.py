@@ -17,6 +17,7 @@ from ringgossip._base.paths import is_dir
 from ringgossip._base.text import quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.selection import selection_of
@@ -50,6 +51,8 @@ def _secrets(engine: Engine, records: list[Record]) -> list[tuple[Record, str, b
         source = engine.store.source_of(record.kind, record.name)
         if source is None:
             continue
+        if KINDS[record.kind].has_games and not record.is_jsonl:
+            continue  # Only the snapshot helper may open a database.
         path = Path(source)
         shares = [share for share in engine.config.share if _covers(share, record, path)]
         if record.is_folder:

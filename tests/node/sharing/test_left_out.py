@@ -1,6 +1,8 @@
 """What a shared folder does not send, and how the user learns of it: real peers in virtual time."""
 
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from unittest import mock
 
@@ -53,6 +55,18 @@ async def test_publish_refuses_the_gossip_keys_under_any_name(start, a):
     (copy := a.work / "backup").write_bytes((a.config().credentials / "gossip.keys").read_bytes())
     with pytest.raises(ArtifactRefused, match="gossip keys"):
         await a.peer.publish("files", copy)
+
+
+@on(a={})
+async def test_search_for_secrets_drops_no_lock_that_this_process_has_on_a_database(start, a):
+    path = a.work / "games.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as writer:
+        writer.execute("CREATE TABLE games AS SELECT zeroblob(100000) AS moves")
+        writer.execute("BEGIN IMMEDIATE")
+        await a.peer.publish("games", path)
+        program = f"import sqlite3; sqlite3.connect({str(path)!r}, timeout=0).execute('BEGIN IMMEDIATE')"
+        other = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "database is locked" in other.stderr
 
 
 @on(a={"share": [FILES | {"exclude": ["*.log"]}]}, b={"deliver": [FILES]})
