@@ -46,7 +46,7 @@ def release_free_memory() -> None:
     """Return the free pages inside the heap to the kernel, after `tune_for_peer`; see malloc_trim(3).
 
     `free` shrinks a heap only from its top. So each burst that needs more buffers than any before would add
-    megabytes for good. This takes a few milliseconds.
+    megabytes permanently. This takes a few milliseconds.
     """
     if _glibc is not None:
         _glibc.malloc_trim(0)
