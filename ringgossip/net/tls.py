@@ -50,6 +50,24 @@ _TURN = 1 << 20
 _REKEY_PAUSE = 0.005
 
 
+def _call_openssl[*Arguments, T](operation: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Call a method of an `SSLSocket`, so that its failure affects no other connection.
+
+    When a peer vanishes, `ssl` raises `BrokenPipeError`, but leaves that error in OpenSSL's queue for this
+    thread (CPython issue 148594). Reads on healthy links then raise it too, instead of waiting. Closing those
+    links does the same to their peers, until the whole cluster is only busy with handshakes.
+    """
+    try:
+        return operation(*arguments)
+    except ssl.SSLError:
+        raise
+    except OSError:
+        # Python has no `ERR_clear_error`, but empties the queue whenever it raises an `SSLError`.
+        with contextlib.suppress(ssl.SSLError):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")
+        raise
+
+
 class TlsStream:
     """One TLS connection. `receive_into` and `send_all` may be awaited by one task each."""
 
@@ -73,7 +91,7 @@ class TlsStream:
         """Complete the handshake; raises `ssl.SSLError` and `OSError`."""
         while True:
             try:
-                self.socket.do_handshake()
+                _call_openssl(self.socket.do_handshake)
                 return
             except ssl.SSLWantReadError:
                 await trio.lowlevel.wait_readable(self.socket)
@@ -85,7 +103,7 @@ class TlsStream:
         self.rested = False
         while True:
             try:
-                count = self.socket.recv_into(buffer)
+                count = _call_openssl(self.socket.recv_into, buffer)
             except ssl.SSLWantReadError:
                 self._received = 0
                 self.rested = True
@@ -105,7 +123,7 @@ class TlsStream:
         done = 0
         while done < len(buffer):
             try:
-                count = sock.recv_into(buffer[done:])
+                count = _call_openssl(sock.recv_into, buffer[done:])
             except ssl.SSLWantReadError:
                 self._received = 0
                 await trio.lowlevel.wait_readable(sock)
@@ -127,7 +145,7 @@ class TlsStream:
         rest = memoryview(data)
         while rest:
             try:
-                count = self.socket.send(rest)
+                count = _call_openssl(self.socket.send, rest)
             except ssl.SSLWantWriteError:
                 self._sent = 0
                 await trio.lowlevel.wait_writable(self.socket)
@@ -143,14 +161,14 @@ class TlsStream:
     def send_some(self, data: bytes) -> int:
         """Send what the kernel accepts at once and return its length; `send_all` reports any error."""
         try:
-            return self.socket.send(data)
+            return _call_openssl(self.socket.send, data)
         except OSError:
             return 0
 
     def send_close_notify(self) -> None:
         """Send the TLS close_notify alert if that does not block, to mark a deliberate close."""
         try:
-            self.socket.unwrap()
+            _call_openssl(self.socket.unwrap)
         except OSError, ValueError:
             pass  # We do not wait for the peer's alert, and the connection may already be gone.
 

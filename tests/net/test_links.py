@@ -6,6 +6,7 @@ import shutil
 import socket
 import ssl
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -460,3 +461,30 @@ async def test_node_of_another_cluster_learns_the_reason_but_no_names(nodes) -> 
         [(who, why)] = await mallory.core.until("keys_refused")
         assert who == str(alice.address)
         assert why == "it belongs to another cluster"
+
+
+@pytest.mark.parametrize("survivor_dials", [True, False])
+@pytest.mark.parametrize("noticed_by", ["a message", "a chunk", "a read", "closing"])
+async def test_vanished_peer_breaks_no_other_link(nodes, noticed_by, survivor_dials) -> None:
+    """Python leaves a failed system call in OpenSSL's error queue, where other connections find it."""
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob, open_node(nodes.carol) as carol:
+        await alice.link(bob)
+        await (carol.link(bob) if survivor_dials else bob.link(carol))
+        await bob.core.until("receive", 2)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        to_alice, to_carol = (bob.links.current(node.peer_id)._stream for node in (alice, carol))
+        socket.socket.shutdown(to_alice.socket, socket.SHUT_RDWR)  # below TLS, so that its next call fails
+        with suppress(OSError):
+            match noticed_by:
+                case "a message":
+                    to_alice.send_some(b"x")
+                case "a chunk":
+                    await to_alice.send_all(b"x")
+                case "a read":
+                    await to_alice.receive_into(memoryview(bytearray(1)))
+                case "closing":
+                    to_alice.send_close_notify()
+        with pytest.raises(ssl.SSLWantReadError):
+            to_carol.socket.recv(1)
+        carol.perform([Send(bob.peer_id, CatalogRoot(b"from car"), LINK)])
+        assert (await bob.core.until("receive", 3))[2][0] == CatalogRoot(b"from car")
