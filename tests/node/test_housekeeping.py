@@ -69,6 +69,14 @@ async def test_scrub_rate_of_zero_disables_scrubbing(config, monkeypatch) -> Non
         assert "scrub_rounds" not in alice.counters
 
 
+async def test_freed_memory_is_released_again_and_again(config, monkeypatch) -> None:
+    releases: list[None] = []
+    monkeypatch.setattr(housekeeping, "_RELEASE_INTERVAL", 0.01)
+    monkeypatch.setattr(housekeeping, "release_free_memory", lambda: releases.append(None))
+    async with open_runtime_peer(config("alice")):
+        await until_async(lambda: len(releases) >= 2)
+
+
 async def test_certificate_expiry_warns_ahead_and_closes_links(
     config, nodes, tmp_path, monkeypatch, set_date_ahead
 ) -> None:
