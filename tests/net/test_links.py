@@ -464,7 +464,7 @@ async def test_node_of_another_cluster_learns_the_reason_but_no_names(nodes) -> 
 
 
 @pytest.mark.parametrize("survivor_dials", [True, False])
-@pytest.mark.parametrize("noticed_by", ["a message", "a chunk", "a read", "closing"])
+@pytest.mark.parametrize("noticed_by", ["a message", "a chunk", "a read", "a full read", "closing"])
 async def test_vanished_peer_breaks_no_other_link(nodes, noticed_by, survivor_dials) -> None:
     """Python leaves a failed system call in OpenSSL's error queue, where other connections find it."""
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob, open_node(nodes.carol) as carol:
@@ -482,6 +482,8 @@ async def test_vanished_peer_breaks_no_other_link(nodes, noticed_by, survivor_di
                     await to_alice.send_all(b"x")
                 case "a read":
                     await to_alice.receive_into(memoryview(bytearray(1)))
+                case "a full read":
+                    await to_alice.receive_all_into(memoryview(bytearray(1)))
                 case "closing":
                     to_alice.send_close_notify()
         with pytest.raises(ssl.SSLWantReadError):
