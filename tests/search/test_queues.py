@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.folders.queue.inbox import InboxItems
-from ringgossip.node.queue.outbox import Outbox
+from ringgossip.node.engine import Engine
 from ringgossip.protocol.queues import Queues
 from tests.search.playing import Play
 from tests.search.queues import draw_queue
@@ -31,7 +31,7 @@ def forgetful(self, folder, path, *, is_taken, vacated=InboxItems.vacated):
     [
         ("an item was taken twice", (InboxItems, "vacated", forgetful)),
         ("an item never arrived", (Queues, "done", lambda self, batch, inboxes: 2**64 - 1)),
-        ("an item has not ended", (Outbox, "_end", lambda self, batch: None)),
+        ("an item has not ended", (Engine, "expire", lambda self, records: None)),
     ],
 )
 def test_planted_bug_is_found(monkeypatch, fault, bug):
