@@ -33,7 +33,7 @@ from ringgossip.storage.queue.inbox_ledger import InboxLedger
 _POLL: Final = 0.1  # seconds between checks of the folder, while it has items
 _SIGN_INTERVAL: Final = 0.5
 _MAX_DUTY: Final = 0.1  # of the time, for each of those two
-_STALE_SECONDS: Final = 10.0  # until a page is signed again only to drop the receipts of ended batches
+_STALE_SECONDS: Final = 10.0  # until a page whose batches have all ended is emptied
 _CATCH_UP_SECONDS: Final = 10.0
 _DETECTION_SECONDS: Final = 30.0  # of a lost member
 _AUTHOR_SECONDS: Final = 30.0  # for an absent author to end a batch itself
@@ -376,7 +376,11 @@ class QueueInbox:
             await self._thread.call(partial(self._ledger.write, changed, forgotten, durable=False))
 
     def _sign(self, now: float) -> None:
-        """Sign the pages that have changed, a heartbeat, and the cutoffs that are due."""
+        """Sign the pages that have news or are obsolete, a heartbeat, and the cutoffs that are due.
+
+        A new inbox compares a page's time with its own start, to skip what was done before. So a page that is
+        still in use is never signed only to drop receipts: its other items would seem to be taken later.
+        """
         core = self._engine.core
         signed = self._queues.own_pages(self.kind)
         pages: dict[str, dict[bytes, Receipt]] = {name: {} for name in signed}
@@ -385,11 +389,12 @@ class QueueInbox:
             receipt = signed.get(page_name(batch), {}).get(id_) if opened is None else opened.receipt
             if receipt is not None and receipt != Receipt():
                 pages.setdefault(page_name(batch), {})[id_] = receipt
-        stale = (name for name, receipts in pages.items() if receipts != signed.get(name))
-        self._stale_since = {name: self._stale_since.get(name, now) for name in stale}
+        with_news = [name for name in pages if not pages[name].items() <= signed.get(name, {}).items()]
+        obsolete = [name for name in pages if not pages[name]]
+        self._stale_since = {name: self._stale_since.get(name, now) for name in with_news + obsolete}
         with self._engine.together():
             for name, since in self._stale_since.items():
-                has_news = not pages[name].items() <= signed.get(name, {}).items()
+                has_news = bool(pages[name])
                 is_signing = self._query.is_signing(ArtifactKey(self.kind, core.name, name))
                 if (has_news or now >= since + _STALE_SECONDS) and not is_signing:
                     self._engine.perform(core.publish(page_draft(self.kind, name, pages[name]), now))

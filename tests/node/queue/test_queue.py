@@ -42,6 +42,7 @@ async def test_file_stays_until_it_is_taken_and_then_ends_everywhere(start, w, o
     await trio.sleep(SOON)
     assert paths(w) == paths(t) == listed(w) == listed(t) == []
     assert stored_bytes(w) == stored_bytes(t) == 0
+    assert t.peer._engine.core.query.queues.own_pages("rollouts") == {}
 
 
 @pair
@@ -358,6 +359,25 @@ async def test_trainer_that_starts_beside_the_old_one_gets_no_item_that_is_done(
     await start(new)
     await trio.sleep(3 * SOON)
     assert paths(new) == ["w/b"]
+
+
+@on(w=WORKER, t=TRAINER, new={})
+async def test_end_of_another_batch_brings_no_done_item_to_a_new_trainer(start, w, t, new):
+    await new.stop()
+    for batch in ("a", "bc"):
+        await w.stop()
+        for name in batch:
+            put(w, name)
+        await start(w)
+        await trio.sleep(2 * SOON)
+    assert len(listed(t)) == 2
+    take(t, "w/a", "w/b")
+    await trio.sleep(3)
+    assert len(listed(t)) == 1
+    new.settings |= TRAINER
+    await start(new)
+    await trio.sleep(3 * SOON)
+    assert paths(new) == ["w/c"]
 
 
 @pytest.mark.parametrize("is_renamed", [False, True])
