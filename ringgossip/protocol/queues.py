@@ -138,16 +138,9 @@ class Queues:
             if id_ in page.receipts and (before is None or page.record.attrs.published_at < 1000 * before)
         }
 
-    def done(self, batch: Record, inboxes: Iterable[str], before: float | None = None) -> int:
-        """Return the bit set of the items that are done, given the `inboxes` that count. See `receipts`."""
-        receipts = self.receipts(batch, before)
-        done = 0
-        for receipt in receipts.values():
-            done |= receipt.taken & all_items(batch)
-        for inbox in inboxes:
-            receipt = receipts.get(inbox, Receipt())
-            done &= receipt.taken | receipt.skipped
-        return done
+    def done(self, batch: Record, inboxes: Iterable[str]) -> int:
+        """Return `done_items` by the current receipts."""
+        return done_items(batch, self.receipts(batch), inboxes)
 
     def own_pages(self, kind: str) -> dict[str, Mapping[bytes, Receipt]]:
         """Return the receipts that this node has signed, by the name of their page."""
@@ -225,6 +218,17 @@ class Queues:
     def _is_live(self, name: str) -> bool:
         peer = self._membership.peer_named(name)
         return peer is not None and self._membership.is_live(peer)
+
+
+def done_items(batch: Record, receipts: Mapping[str, Receipt], inboxes: Iterable[str]) -> int:
+    """Return the bit set of the items that are done, given the `inboxes` that count."""
+    done = 0
+    for receipt in receipts.values():
+        done |= receipt.taken & all_items(batch)
+    for inbox in inboxes:
+        receipt = receipts.get(inbox, Receipt())
+        done &= receipt.taken | receipt.skipped
+    return done
 
 
 def page_draft(kind: str, name: str, receipts: Mapping[bytes, Receipt]) -> Draft:

@@ -24,7 +24,7 @@ from ringgossip.folders.queue.inbox import MEMORY_SECONDS, Entry, InboxItems, Op
 from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Emit
-from ringgossip.protocol.queues import HEARTBEAT_SECONDS, heartbeat_draft, page_draft
+from ringgossip.protocol.queues import HEARTBEAT_SECONDS, done_items, heartbeat_draft, page_draft
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.queue.batch_files import has_content, read_items
 from ringgossip.storage.queue.inbox_folder import InboxFolder
@@ -58,6 +58,7 @@ class QueueInbox:
         self._folders: dict[str, InboxFolder] = {}
         self._listed: dict[bytes, Record] = {}  # by batch id
         self._invalid: set[bytes] = set()
+        self._earlier_receipts: dict[Record, dict[str, Receipt]] = {}  # by unopened batch, and then by inbox
         self._done_since: dict[Record, float] = {}  # of batches whose authors are absent
         self._stale_since: dict[str, float] = {}  # by page
         self._poll_at = self._sign_at = self._heartbeat_at = self._retry_at = -math.inf
@@ -183,6 +184,7 @@ class QueueInbox:
             for id_, batch in self._listed.items()
             if id_ not in self._items.batches and id_ not in self._invalid
         ]
+        self._remember_earlier_receipts(unopened)
         if not unopened or not self._rules() or not self._has_caught_up(now):
             return
         here = set(filter(self._query.holds, unopened))
@@ -196,12 +198,19 @@ class QueueInbox:
                 entries = [self._entry(batch, item) for item in items]
                 self._items.open(batch, entries, own, self._taken_by_predecessors(batch))
 
+    def _remember_earlier_receipts(self, unopened: list[Record]) -> None:
+        """Keep the receipts from before our inbox began. Another inbox's next take replaces their page."""
+        known = self._earlier_receipts
+        self._earlier_receipts = {
+            batch: known.get(batch, {}) | self._queues.receipts(batch, before=self._began)
+            for batch in unopened
+        }
+
     def _knows_predecessors(self, batch: Record, now: float) -> bool:
         """Return False while an inbox with an earlier receipt may be dead, but still seem alive."""
         if self._query.wall(now) >= self._began + _DETECTION_SECONDS:
             return True
-        others = self._queues.receipts(batch, before=self._began)
-        return not any(self._query.is_living(inbox, now) for inbox in others)
+        return not any(self._query.is_living(inbox, now) for inbox in self._earlier_receipts[batch])
 
     def _taken_by_predecessors(self, batch: Record) -> int:
         """Return the items that were done before our inbox began, or that a gone one had taken by then.
@@ -210,8 +219,8 @@ class QueueInbox:
         """
         counting = self._queues.inboxes(self.kind, trio.current_time())
         others = (inbox for inbox in counting if inbox != self._engine.core.name)
-        taken = self._queues.done(batch, others, before=self._began)
-        for inbox, receipt in self._queues.receipts(batch, before=self._began).items():
+        taken = done_items(batch, self._earlier_receipts[batch], others)
+        for inbox, receipt in self._earlier_receipts[batch].items():
             if not any(member.name == inbox and member.is_live for member in self._query.members()):
                 taken |= receipt.taken
         return taken

@@ -380,6 +380,24 @@ async def test_end_of_another_batch_brings_no_done_item_to_a_new_trainer(start, 
     assert paths(new) == ["w/c"]
 
 
+@on(w=WORKER, t=TRAINER, new={})
+async def test_later_take_brings_no_done_item_to_a_new_trainer(start, w, t, new):
+    await new.stop()
+    await w.stop()
+    for name in "abc":
+        put(w, name)
+    await start(w)
+    await trio.sleep(2 * SOON)
+    take(t, "w/a")
+    await trio.sleep(3)
+    new.settings |= TRAINER
+    await start(new)
+    await trio.sleep(5)
+    take(t, "w/b")
+    await trio.sleep(3 * SOON)
+    assert paths(new) == ["w/b", "w/c"]
+
+
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_replaced_trainer_gets_what_only_the_evaluator_has_taken(tmp_path, is_renamed):
     @on(w=WORKER, t=TRAINER, e=TRAINER, new=TRAINER)
