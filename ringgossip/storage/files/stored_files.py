@@ -90,7 +90,9 @@ class StoredFile:
     fresh_until: float = -math.inf  # see `holdings/recently_hashed.py`; on the monotonic clock
     patched: bool = False  # It was downloaded as deltas of the previous version.
     own_ctime: int = 0  # The ctime that our own last change left; any other means a foreign change.
-    rewriting: RLock = field(default_factory=RLock)  # held during an update in place; take `renaming` first
+    # Held to open the file, to update it in place, and to change its `path`: a thread that opens the old path
+    # would find no file there, or the next version. Take `renaming` first.
+    rewriting: RLock = field(default_factory=RLock)
 
     @property
     def size(self) -> int:

@@ -52,7 +52,7 @@ def _newest_version(stored: StoredFile) -> Record | None:
 def _move(holdings: Holdings, record: Record, stored: StoredFile) -> None:
     layout = holdings.layout
     before, after = stored.path, layout.displaced_path(record)
-    with holdings.renaming, contextlib.suppress(FileNotFoundError):
+    with holdings.renaming, stored.rewriting, contextlib.suppress(FileNotFoundError):
         if before != after:
             remove_journals(holdings.copies.journals(record, before))
             before.rename(after)

@@ -131,7 +131,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -
             stack.callback(os.close, fd := os.open(path, _APPEND))
             intent = tables.PartialRow(record, old.signature.inode, BitSet(partial.written.length).packed())
             holdings.index.ask(lambda database: tables.put_partial(database, intent))
-            with holdings.renaming:
+            with holdings.renaming, old.rewriting:
                 if old.unsure or not Signature.of(os.fstat(fd)).same_file(old.signature):
                     return None
                 os.link(path, link, follow_symlinks=False)
@@ -149,7 +149,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -
                 raise StoreError(f"{path} was changed by another program")
             _commit(holdings, record, old, new)
         except (OSError, StoreError) as problem:
-            with holdings.renaming, contextlib.suppress(OSError):
+            with holdings.renaming, old.rewriting, contextlib.suppress(OSError):
                 old.path, old.kind = path, StoredFileKind.REPLICA
                 remove(path if old.forgotten else link)
                 _truncate_back(fd, old.signature)

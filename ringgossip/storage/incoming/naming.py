@@ -123,7 +123,7 @@ class ReplicaNames:
                 self._holdings.copies.journals(record, path)
                 + self._holdings.copies.journals(record, stored.path)
             )
-            with self._holdings.renaming:
+            with self._holdings.renaming, stored.rewriting:
                 os.rename(stored.path, base, dst_dir_fd=folder)
                 stored.path = path
                 stored.kind = StoredFileKind.REPLICA
@@ -244,7 +244,7 @@ class ReplicaNames:
         if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
             raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
         if (stored := self._stored_at(record, path)) is not None:
-            with self._holdings.renaming, contextlib.suppress(ChunkChanged):
+            with self._holdings.renaming, stored.rewriting, contextlib.suppress(ChunkChanged):
                 self._holdings.reader.inspect(stored)
                 older = max(held.sequence for held in stored.records if held.key == record.key)
                 kept = path.with_name(f"{path.name}@{older}")
