@@ -165,8 +165,9 @@ class VersionAttributes(NamedTuple):
         resumed_from: The last sequence that the author knew after its latest restart.
         resumed_at: When it went on from there, in Unix milliseconds.
         earlier_runs: Those two for the runs before, newest first.
-        began_at: When a new or restored data folder began this file of games, in Unix milliseconds. With
-            that it claims to follow the name's earlier files (`content/successions.py`); 0: before 0.13.
+        began_at: When this file of games began, in Unix milliseconds. With that its author claims to follow
+            the name's earlier files (`content/successions.py`); 0: before 0.13.
+        is_rotated: The file before it was offloaded or replaced, and not lost with a data folder.
 
     Saves of several files:
         partners: The other files of its save; in a tombstone, its successors: `content/saves.py`.
@@ -218,6 +219,7 @@ class VersionAttributes(NamedTuple):
     history_from: int = 0
     receipts: bytes = b""
     began_at: int = 0
+    is_rotated: bool = False
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -316,7 +318,7 @@ _TIMES: Final = _Protection(
 _PROTECTIONS: Final = (
     _Protection(("last_offloaded", "has_offloaded_games"), "its offloaded versions may expire or be retired"),
     _Protection(("deleted_games", "deleted_since"), "holders may not keep its deleted games"),
-    _Protection(("began_at",), "readers may miss the games of a machine that it replaces"),
+    _Protection(("began_at", "is_rotated"), "readers may miss the games of a file that it replaces"),
     _Protection(("undoable",), "holders keep no step back for `rollback`"),
     _Protection(("resumed_from", "resumed_at"), "a restore of its author may replace later data"),
     _Protection(

@@ -1,9 +1,9 @@
-"""Signed decisions about the games of lost data folders, and the folders that follow from them.
+"""Signed decisions about the games of lost or rotated files, and the folders that follow from them.
 
-A *file* of games is the series of versions that one data folder publishes under one name. When a later file,
-its *heir*, may have some of its games, one holder compares the two and signs a `Decision`. That is a record
-of the holder's own. Its content, the *remainder*, has the games that the heir lacks; with none, it is a
-tombstone. See `docs/internals/replaced-machines.md`.
+A *file* of games is the series of versions that one data folder publishes under one name, until it rotates
+that name. When a later file, its *heir*, may have some of its games, one holder compares the two and signs a
+`Decision`. That is a record of the holder's own. Its content, the *remainder*, has the games that the heir
+lacks; with none, it is a tombstone. See `docs/internals/replaced-machines.md`.
 
 All that is derived here depends only on the set of decisions, so every reader comes to the same result.
 """
@@ -103,12 +103,40 @@ def sequence_of(record: Record) -> int:
     return decision.sequence if decision else record.sequence
 
 
+def is_heir_of_remainder(remainder: Record, heir: Record) -> bool:
+    """Return whether a remainder has the games that this very file lacked when the two were compared."""
+    decision = decision_in(remainder)
+    return decision is not None and decision.heir == file_id(heir)
+
+
+def corrects(remainder: Record, heir: Record) -> bool:
+    """Return whether a file with games of a remainder shows that it was made too early.
+
+    A program deletes a merged database, and fills it with the same games again. Or it copies `selfplay.db`
+    to `monday.db` before it begins the next. A decision about the remainder would leave that on each disk,
+    every day. So the decision that has made it is replaced.
+    """
+    decision = decision_in(remainder)
+    if decision is None:
+        return False
+    is_by_its_author = decision.relation is Relation.UNRELATED and decision.origin == heir.origin
+    return is_by_its_author or is_heir_of_remainder(remainder, heir)
+
+
 def decide(earlier: Record, heir: Record, *, heir_since: int, shares_games: bool, attempt: int) -> Decision:
     """Return the decision about two files that were compared. See `Successions.heir_since`."""
     relation = Relation.UNRELATED
     if shares_games:
         relation = Relation.CONTINUES if heir.name == source_name(earlier.name) else Relation.RENAMED
     before = decision_in(earlier)
+    if before is not None and corrects(earlier, heir):
+        return before._replace(
+            relation=relation,
+            heir=file_id(heir),
+            heir_began_at=max(heir_since, before.heir_began_at),
+            heir_key=heir.key.hash.hex(),
+            attempt=before.attempt + 1,
+        )
     return Decision(
         relation,
         author_of(earlier),
@@ -248,10 +276,20 @@ class Successions:
         attrs = record.attrs
         return max(attrs.began_at, attrs.resumed_at) if self.has_returned(record) else attrs.began_at
 
+    def rotated_by(self, record: Record) -> str:
+        """Return the node that has played a remainder's games, if it rotates that name; else nothing."""
+        decision = decision_in(record)
+        source = None if decision is None else self._source_of(record, decision)
+        return source.origin if source is not None and source.attrs.is_rotated else ""
+
+    def _source_of(self, remainder: Record, decision: Decision) -> Record | None:
+        """Return the newest record under the name that a remainder's games had."""
+        return self._with_key_hash(ArtifactKey("games", decision.origin, source_name(remainder.name)).hash)
+
     def _has_source_returned(self, remainder: Record) -> bool:
         if (decision := decision_in(remainder)) is None:
             return False
-        source = self._with_key_hash(ArtifactKey("games", decision.origin, source_name(remainder.name)).hash)
+        source = self._source_of(remainder, decision)
         return source is not None and file_id(source) == decision.file and _has_played_on(source, decision)
 
 

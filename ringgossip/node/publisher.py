@@ -70,6 +70,7 @@ class Publication:
     inside: Path | None = None  # `source` must resolve to a path under this folder
     versions: int = 0  # How many versions holders keep. The default, 0, defers to `retention:`.
     lifetime: int = 0  # Seconds until the version expires. The default, 0, defers to `retention:`.
+    position: int = 0  # see `VersionAttributes`
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
     is_overwritten: bool = False  # see `Draft.is_overwritten`
@@ -463,6 +464,7 @@ class Publisher:
             preexisting=what.preexisting,
             one_version=what.versions == 1,
             offloaded=what.offloaded,
+            position=what.position,
             parts=one.parts,
             file_names=one.file_names,
             partners=stated.partners,
@@ -483,6 +485,7 @@ class Publisher:
             revive=what.revive or stated.revives,
             attrs=attrs,
             recreated=one.recreated,
+            begins_anew=one.begins_anew,
             restores=what.restores,
             files=one.files,
             scanned=what.inside is not None and not what.revive,

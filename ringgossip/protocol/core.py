@@ -907,6 +907,7 @@ class Draft:
     # An amendment changes only the terms in `attrs`. The newest version's content, times and stamp stay.
     amends: bool = False
     recreated: bool = False  # a database that has none of the sampled games of our last version
+    begins_anew: bool = False  # It has replaced a database of games, which no other name of ours carries on.
     restores: bool = False  # Bring back our expired version, pinned; refused if the content is another.
     forced: bool = False  # Sign it even if nothing has changed.
     stamp: int | None = None  # None: above every stamp of the name

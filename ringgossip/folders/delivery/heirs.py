@@ -1,12 +1,21 @@
 """Find the pairs of files that need a decision (`content/successions.py`), by their records alone."""
 
 from collections.abc import Iterable
+from enum import Enum, auto
 from typing import Final
 
 from ringgossip._base.remainder_names import source_name
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.successions import author_of, decision_in, file_id, is_written_after, sequence_of
+from ringgossip.content.successions import (
+    author_of,
+    decision_in,
+    file_id,
+    is_heir_of_remainder,
+    is_written_after,
+    sequence_of,
+)
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import EARLIER
 from ringgossip.protocol.membership.node_metadata import DRAINED
@@ -51,32 +60,45 @@ def left_behind(versions: Iterable[Record]) -> dict[Record, Record]:
     """Map the last version of each earlier file among those of one artifact to the first of the next file."""
     pairs: dict[Record, Record] = {}
     ordered = sorted(versions, key=lambda record: record.sequence)
-    began = [record.attrs.began_at for record in ordered]
+    beginnings = {0}
     for at, heir in enumerate(ordered):
-        if not at or not began[at] or began[at] in began[:at]:
+        began_at = heir.attrs.began_at
+        if began_at in beginnings:
             continue
+        beginnings.add(began_at)
         # A restored author may have published for a while before it heard of the versions that it had lost.
-        lost = [
-            record
-            for record in ordered[:at]
-            if record.store != heir.store or record.attrs.resumed_at < began[at]
-        ]
-        if lost:
-            pairs.setdefault(lost[-1], heir)
+        before = (ordered[index] for index in reversed(range(at)))
+        lost = (
+            record for record in before if record.store != heir.store or record.attrs.resumed_at < began_at
+        )
+        if (last := next(lost, None)) is not None:
+            pairs.setdefault(last, heir)
     return pairs
 
 
 def follows_loss(record: Record) -> bool:
     """Return whether a file was begun over versions that its author had lost, and not under a new name."""
     _, first_run_at = record.attrs.runs[-1]
-    return record.attrs.began_at > first_run_at
+    return record.attrs.began_at > first_run_at and not record.attrs.is_rotated
 
 
-def needs_proof(query: Queries, earlier: Record, heir: Record) -> bool:
-    """Return whether two artifacts may well be the files of programs that have run side by side."""
-    if heir.key == earlier.key or decision_in(earlier) is not None:
-        return False
-    return heir.store == earlier.store or _has_run_beside(query, earlier, heir)
+class Proof(Enum):
+    """When equal rows count as the same games only if they are a varied beginning of both files."""
+
+    NONE = auto()  # A data folder was lost, so the heir is likely to continue the file.
+    WITHOUT_IDS = auto()  # The file was rotated, so the heir is likely to have other games.
+    ALWAYS = auto()  # They may well be the files of programs that have run side by side.
+
+
+def needed_proof(query: Queries, earlier: Record, heir: Record) -> Proof:
+    """Return how strictly two files must be compared."""
+    if heir.key == earlier.key:
+        return Proof.WITHOUT_IDS if heir.attrs.is_rotated else Proof.NONE
+    if decision_in(earlier) is not None:
+        return Proof.WITHOUT_IDS if query.successions.rotated_by(earlier) else Proof.NONE
+    if heir.store == earlier.store or _has_run_beside(query, earlier, heir):
+        return Proof.ALWAYS
+    return Proof.NONE
 
 
 def _has_run_beside(query: Queries, earlier: Record, heir: Record) -> bool:
@@ -89,6 +111,11 @@ def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
         return False
     since = query.successions.heir_since(heir)
     if decision := decision_in(earlier):
+        player = query.successions.rotated_by(earlier)
+        if player == heir.origin:
+            return since > decision.began_at  # It may be a copy from just before the rotation.
+        if player and not is_gone(query, player):
+            return False  # No machine has taken its place.
         return since >= decision.heir_began_at and _may_have_played(query, earlier, heir)
     if heir.store == earlier.store and not follows_loss(heir):
         return False  # One data folder has published both, and was not restored, so no file was lost.
@@ -98,6 +125,14 @@ def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
     # `heir_since` keeps two such files from becoming each other's heirs, which would hide both.
     are_workers = query.is_by_worker(earlier) and query.is_by_worker(heir)
     return are_workers and is_gone(query, earlier.origin) and since > query.successions.heir_since(earlier)
+
+
+def may_regain(remainder: Record, heir: Record) -> bool:
+    """Return whether any version of a file may get the games back that it lacked when it was compared.
+
+    A program deletes a merged database, and fills the new one from the same sources.
+    """
+    return heir.attrs.is_rotated and not heir.is_jsonl and is_heir_of_remainder(remainder, heir)
 
 
 def _may_have_played(query: Queries, earlier: Record, heir: Record) -> bool:
@@ -130,6 +165,8 @@ def needs_decision(query: Queries, earlier: Record, heir: Record, now: float) ->
         return False
     if decision.sequence < sequence_of(earlier):
         return True  # Its signer had missed the last games.
+    if heir.attrs.is_rotated and query.unlisted(record) is Unlisted.EXPIRED:
+        return True  # The earlier file has not expired, so its author has raised the lifetime since.
     # Its signer was lost before it had sent the remainder, or a program has written to the only copy.
     is_final = record.origin == query.name or query.is_gone_for_good(record.origin, now)
     return is_final and not query.unlisted(record) and query.is_lost(record)

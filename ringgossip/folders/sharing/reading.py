@@ -5,6 +5,7 @@ appends to `train.log`, but if it rewrites `config.json`, the version could be h
 which precautions the store must take, and `Evidence` says how well the store has checked the version.
 """
 
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -25,6 +26,8 @@ class Reading(NamedTuple):
     # If set, read this path instead: where a file of games was moved to, or the copy that `commit` has made.
     moved_to: str = ""
     stray_wal: str = ""  # If a database was renamed without its WAL: the path at which to read that WAL.
+    # Returns the paths of the shared files of games that have an inode. It is called in the reader's thread.
+    shared_paths: Callable[[int | None], Iterable[str]] = lambda _: ()
     # Copy a growing log up to its current length, even in a kind such as `models` that refuses growing files.
     as_far_as_written: bool = False
     link_to: str = ""  # If set, the file is a symlink to this mirrored folder, and is published as a link.

@@ -83,6 +83,7 @@ class Deliveries:
         engine.store.users_files = self.local_games.likely_equal
         self.written_links = WrittenLinks(engine, self._all)
         self._succession = Succession(engine, publisher, self._mark)
+        self.until_decided = self._succession.until_decided
         self.shared_entries = self._succession.own_files.shared
         send, self._handovers = trio.open_memory_channel[tuple[Record, Record, Callable[[], None]]](math.inf)
         engine.before_new_file = lambda *handover: send.send_nowait(handover)

@@ -178,9 +178,11 @@ class WaitForAll:
         *,
         first_contact: FirstContact,
         ask_authors: Callable[[str, dict[str, str], bool], Awaitable[None]],
+        until_decided: Callable[[], Awaitable[None]],
         inbox: QueueInbox | None,
     ) -> None:
-        """`ask_authors` is `AuthorFolders.wait`."""
+        """`ask_authors` is `AuthorFolders.wait`, and `until_decided` is that of `Succession`."""
+        self._until_decided = until_decided
         self._ask_authors = ask_authors
         self._inbox = inbox
         self._batches: list[Record] = []  # of a queue, with items that are yet to be delivered
@@ -218,6 +220,8 @@ class WaitForAll:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
                             if self._due(folder, slot):
                                 nursery.start_soon(self._wait, folder, slot)
+                if KINDS[self._kind].has_games:
+                    await self._until_decided()
                 self._is_stale |= decisions != self._query.successions.count  # Each may add a remainder.
             if is_named_kind(self._kind) and not self._missing:
                 await self._until_deleted_files_are_gone()

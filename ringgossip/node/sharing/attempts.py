@@ -31,6 +31,7 @@ from ringgossip.errors import (
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.folders.sharing.pacing import SnapshotPacer
 from ringgossip.folders.sharing.reading import (
+    AS_IT_IS,
     Evidence,
     PassNotDue,
     Reading,
@@ -77,6 +78,7 @@ class Attempts:
     deliveries: Deliveries
     sidecars: Sidecars | None
     copies: SharedCopies | None = None  # with `dedupe`
+    shared_paths: Callable[[int | None], Iterable[str]] = AS_IT_IS.shared_paths  # see `Reading`
     stray_wals: StrayWals = field(default_factory=StrayWals)
 
     async def publish(
@@ -139,7 +141,7 @@ class Attempts:
     async def publish_departed(self, name: str, path: Path) -> str:
         """Publish a file that has left the folder, and can be read at `path`; return why that failed."""
         share = self.share
-        reading = Reading(moved_to=str(path))
+        reading = Reading(moved_to=str(path), shared_paths=self.shared_paths)
         last = Publication(
             share.kind, share.folder / name, name, share.metadata, revive=False, reading=reading
         )
@@ -195,7 +197,10 @@ class Attempts:
             modified_ns=max(0, self.scanner.modified(name, signature)) if is_exact else None,
             size=signature.size if is_folder else None,
             reading=seen.reading._replace(
-                link_to=link_to, in_batch=in_batch, finished_only=is_named_kind(share.kind)
+                link_to=link_to,
+                in_batch=in_batch,
+                finished_only=is_named_kind(share.kind),
+                shared_paths=self.shared_paths,
             ),
             expected=self._expectation(name, signature),
             earlier=earlier,

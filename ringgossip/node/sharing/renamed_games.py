@@ -106,6 +106,11 @@ class RenamedGames:
         key = ArtifactKey(self._kind, self._engine.core.name, name)
         return self._query.record(key) if self._query.is_current_name(key) else None
 
+    def shared_paths(self, inode: int | None) -> list[str]:
+        """Return the paths at which the scans have found an inode. Any thread may call this."""
+        entries = list(self._inodes.items())
+        return [str(share.folder / name) for share, inodes in entries for name in inodes.names_of(inode)]
+
     # --- inputs -----------------------------------------------------------------------------------
 
     def add_entry(self, settling: Settling) -> None:

@@ -152,6 +152,7 @@ class SharedFolder:
         self.renames = renames
         if renames is not None:
             renames.add_entry(self.settling)
+            self.attempts.shared_paths = renames.shared_paths
         self._new_tree = new_tree
         self._previews = previews
         self._touches = Touches()

@@ -15,13 +15,14 @@ from ringgossip.collecting.remainders import (
     write_database_remainder,
     write_lines_remainder,
 )
+from ringgossip.content.order import position
 from ringgossip.content.record import EPOCH, Record, Scalar, without_epoch
 from ringgossip.content.successions import DECISION, decide, digest, file_id
-from ringgossip.folders.delivery.heirs import needs_proof
+from ringgossip.folders.delivery.heirs import Proof, needed_proof
 from ringgossip.node.engine import Engine
 from ringgossip.node.extracting import OpenVersion, read_verified, watched
 from ringgossip.node.publisher import Publication, Publisher
-from ringgossip.node.succession.overlaps import games_in, overlap
+from ringgossip.node.succession.overlaps import games_in, overlap, reuses_ids
 from ringgossip.storage.files.disk import free_bytes, only
 
 _MAX_KEPT_METADATA: Final = 250  # bytes of the source's, which leave room for the decision
@@ -52,8 +53,8 @@ class Decider:
         engine.core.retain(heir, is_retained=True)
         try:
             intact = [record for record in (earlier, heir) if self._query.holds(record)]
-            is_strict = needs_proof(self._query, earlier, heir)
-            read = partial(self._compare, earlier, heir if compares else None, target, is_strict)
+            proof = needed_proof(self._query, earlier, heir)
+            read = partial(self._compare, earlier, heir if compares else None, target, proof)
             lacks = await read_verified(engine, intact, read)
             if lacks is Lacks.ALL and earlier.key != heir.key:
                 return False
@@ -67,7 +68,7 @@ class Decider:
                 partial(target.unlink, missing_ok=True), lambda _: None, lambda _: None
             )
 
-    def _compare(self, earlier: Record, heir: Record | None, target: Path, is_strict: bool) -> Lacks:
+    def _compare(self, earlier: Record, heir: Record | None, target: Path, proof: Proof) -> Lacks:
         """Write the remainder, if one is needed. Blocks."""
         target.unlink(missing_ok=True)
         room = free_bytes(self._store.data) // 2
@@ -76,7 +77,7 @@ class Decider:
             lacks = Lacks.ALL
             if heir is not None and heir.is_jsonl == earlier.is_jsonl:
                 with watched(self._store, heir) as new:
-                    lacks = self._write_lacking(old, new, target, room, is_strict)
+                    lacks = self._write_lacking(old, new, target, room, proof)
                     for file in (old, new):
                         file.require(file.path.stat())  # So SQLite has opened the files that we watch.
             if lacks is Lacks.ALL and (heir is None or heir.key == earlier.key):
@@ -84,17 +85,20 @@ class Decider:
         return lacks
 
     def _write_lacking(
-        self, old: OpenVersion, new: OpenVersion, target: Path, room: int, is_strict: bool
+        self, old: OpenVersion, new: OpenVersion, target: Path, room: int, proof: Proof
     ) -> Lacks:
         stop = self._engine.copies.stop.is_set
         if old.record.is_jsonl:
             return write_lines_remainder(
-                old.opened, new.opened, target, room=room, stop=stop, needs_proof=is_strict
+                old.opened, new.opened, target, room=room, stop=stop, needs_proof=proof is not Proof.NONE
             )
         samples = [games_in(file.path, is_jsonl=False) for file in (old, new)]
         if not overlap(*samples, is_same_name=True):
             return Lacks.ALL  # That spares reading an unrelated file.
         rows_repeat = not all(sample.are_distinct for sample in samples)
+        is_strict = proof is Proof.ALWAYS
+        if proof is Proof.WITHOUT_IDS and (rows_repeat or reuses_ids(*samples)):
+            rows_repeat = is_strict = True
         return write_database_remainder(
             old.path, new.path, target, room=room, stop=stop, rows_repeat=rows_repeat, needs_proof=is_strict
         )
@@ -115,8 +119,23 @@ class Decider:
         metadata[DECISION] = decision.text
         if earlier.is_jsonl:
             metadata[EPOCH] = decision.remainder
-        wall = self._query.wall(trio.current_time())
-        lifetime = earlier.expires_at and max(1, int(earlier.expires_at - wall))
-        what = Publication(earlier.kind, file, name, metadata, lifetime=lifetime, is_temporary=True)
+        what = Publication(
+            earlier.kind,
+            file,
+            name,
+            metadata,
+            lifetime=self._lifetime(earlier, heir),
+            position=position(earlier)[0],  # `keep:` must not take it for newer than its heir.
+            is_temporary=True,
+        )
         published, _ = only(await self._publisher.publish([what], engine.pools.publishers, math.inf))
         log.info("%s has the games that only %s had", published.record.key.text, earlier.key.text)
+
+    def _lifetime(self, earlier: Record, heir: Record) -> int:
+        """Return the seconds until a remainder expires, which is just after its source; 0 for never."""
+        expires_at = earlier.expires_at
+        if heir.attrs.is_rotated and heir.key == earlier.key:  # Its author's present rule applies.
+            newest = self._query.record(earlier.key) or heir
+            expires_at = newest.attrs._replace(published_at=earlier.attrs.published_at).expires_at
+        wall = self._query.wall(trio.current_time())
+        return expires_at and max(1, math.ceil(expires_at - wall))

@@ -22,6 +22,7 @@ from ringgossip.storage.snapshots.samples import (
     Overlap,
     Sample,
     has_any_game,
+    has_other_game,
     open_copy,
     overlap_of_copies,
     take_sample,
@@ -78,6 +79,19 @@ def overlap(earlier: Games, other: Games, *, is_same_name: bool) -> bool:
     return overlap_of_copies(earlier.file, other.file) is not Overlap.NONE  # VACUUM may have renumbered rows.
 
 
+def reuses_ids(earlier: Games, other: Games) -> bool:
+    """Return whether a database has another game under a sampled id, as when each file has `game-1`."""
+    if earlier.rows is None:
+        return False
+    with open_copy(other.file) as database:
+        return has_other_game(database, earlier.rows)
+
+
+def _has_regained(earlier: Games, other: Games) -> bool:
+    is_telling = earlier.are_distinct and not reuses_ids(earlier, other)
+    return is_telling and earlier.rows is not None and _has_rows(other.file, earlier.rows)
+
+
 class Samples:
     """Samples the versions that this node holds, and remembers their marks."""
 
@@ -102,6 +116,11 @@ class Samples:
             )
             put_newest(self._found, pair, found, _MAX_REMEMBERED)
         return self._found[pair]
+
+    async def has_regained(self, remainder: Record, heir: Record) -> bool:
+        """Return whether this very version of a database has a sampled game of its remainder."""
+        call = self._engine.pools.chores.call
+        return await call(lambda: _has_regained(self._games(remainder), self._games(heir)))
 
     async def _marks_of(self, record: Record) -> tuple[frozenset[int], frozenset[int]]:
         if _state(record) not in self._marks:

@@ -6,11 +6,13 @@ The holders of an earlier file take turns, so that usually only one reads it. If
 
 import heapq
 import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -30,6 +32,7 @@ from ringgossip.folders.delivery.heirs import (
     left_behind,
     may_be_gone,
     may_continue,
+    may_regain,
     needs_decision,
 )
 from ringgossip.folders.delivery.replaced import Verdict
@@ -51,6 +54,7 @@ _TURN: Final = 3.0  # seconds for each holder before us, and the time to read th
 _BYTES_PER_SECOND: Final = 20e6
 _MAX_TURNS: Final = 10  # After these, a node that cannot decide stops waiting for the others.
 _RETRY: Final = 60.0  # seconds after a first failure; it doubles
+_REFILLING: Final = 600.0  # For these seconds after a rotation, each scan checks whether old games are back.
 _SEARCHED: Final = 3  # the last files of a name before an heir, in which its samples are looked up
 _MAX_SCANNED: Final = 2000  # the latest files of lost data folders, and later ones, compared across names
 
@@ -69,8 +73,25 @@ class _Pair:
     retry_at: float = 0.0
 
     @property
+    def is_rotation(self) -> bool:
+        return self.heir.attrs.is_rotated and self.heir.key == self.earlier.key
+
+    @property
     def turn(self) -> float:
         return _TURN + self.earlier.size / _BYTES_PER_SECOND
+
+
+class _Basis(Enum):
+    """Why two files are taken to have no game in common."""
+
+    UNREADABLE = auto()  # They are compared again after the next scan.
+    SAMPLES = auto()
+    ALL_GAMES = auto()
+
+
+class _Unrelated(NamedTuple):
+    state: object  # the `_state_of` the later file
+    basis: _Basis
 
 
 class Succession:
@@ -86,8 +107,8 @@ class Succession:
         self._pairs: dict[Record, _Pair] = {}  # by their earlier versions, which we retain
         self._renamed: dict[Record, list[ArtifactKey]] = {}  # possible heirs of other names
         self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
-        # (An earlier version, the `_state_of` a file that is not its heir) -> whether we could read both.
-        self._unrelated: dict[tuple[Record, str], bool] = {}
+        # For each earlier version: the artifacts whose present files are not its heirs.
+        self._unrelated: dict[Record, dict[ArtifactKey, _Unrelated]] = {}
         self._examined: dict[str, int] = {}  # for names of several authors: a hash of what was compared
         self._elsewhere: dict[ArtifactKey, tuple[int, list[Record]]] = {}  # `began_at`, and others' versions
         self._dirty: dict[str, None] = {}  # names
@@ -121,11 +142,23 @@ class Succession:
         for pair in self._pairs_of(record.key):
             if file_id(record) not in (file_id(pair.earlier), file_id(pair.heir)) or not self._is_open(pair):
                 continue
-            if self._is_expected(pair):
+            is_unrelated_heir = not pair.overlaps and file_id(record) == file_id(pair.heir)
+            # Forty players rotate at midnight. Their new games must not wait until all old files are copied.
+            if self._is_expected(pair) and not (is_unrelated_heir and pair.is_rotation):
                 return Verdict.WAIT
-            if not pair.overlaps and file_id(record) == file_id(pair.heir):
+            if is_unrelated_heir:
                 verdict = Verdict.APART
         return verdict
+
+    async def until_decided(self) -> None:
+        """Wait for the decisions that are expected now. Each may bring a remainder with further games."""
+        pairs = list(self._pairs.values())
+        while pairs := [pair for pair in pairs if self._is_due(pair)]:
+            await trio.sleep(_POLL)
+
+    def _is_due(self, pair: _Pair) -> bool:
+        is_present = self._pairs.get(pair.earlier) is pair
+        return is_present and pair.is_rotation and self._is_open(pair) and self._is_expected(pair)
 
     def has_pair(self, key: ArtifactKey) -> bool:
         """Return whether an artifact's file is an heir that awaits a decision."""
@@ -165,8 +198,9 @@ class Succession:
 
     def problems(self) -> list[Problem]:
         """Return a warning if a decision is overdue."""
+        me = self._engine.core.me
         for pair in self._pairs.values():
-            if self._is_open(pair) and not self._is_expected(pair):
+            if self._is_open(pair) and not self._is_expected(pair) and self._is_for(me, pair):
                 earlier = f"{pair.earlier.key.text}@{pair.earlier.sequence}"
                 why = pair.failure or "no node that holds both may publish games of that name"
                 text = f"games of {earlier} may be missing or count twice beside {pair.heir.key.text}: {why}"
@@ -233,7 +267,14 @@ class Succession:
 
     def _is_unexamined(self, candidates: tuple[Record, Record]) -> bool:
         earlier, heir = candidates
-        return earlier not in self._pairs and (earlier, _state_of(heir)) not in self._unrelated
+        return earlier not in self._pairs and self._why_unrelated(earlier, heir) is None
+
+    def _why_unrelated(self, earlier: Record, heir: Record) -> _Basis | None:
+        found = self._unrelated.get(earlier, {}).get(heir.key)
+        return found.basis if found is not None and found.state == _state_of(heir) else None
+
+    def _note_unrelated(self, earlier: Record, heir: Record, basis: _Basis) -> None:
+        self._unrelated.setdefault(earlier, {})[heir.key] = _Unrelated(_state_of(heir), basis)
 
     def _needs_lookup(self, record: Record) -> bool:
         """The catalog lists only the newest version, so other holders must tell us of earlier files."""
@@ -259,8 +300,10 @@ class Succession:
                 self._note(earlier, heir, overlaps=True)  # at once, so that it is retained
                 found[earlier] = heir, await self._overlaps(earlier, heir, searches=True) is not False
         held = self._held_named(name)
+        times = sorted(record.attrs.published_at for record in held)
+        played = [record for record in held if decision_in(record) is None]  # No remainder is an heir.
         for earlier in held:
-            if (other := await self._heir_among(earlier, held)) is not None:
+            if (other := await self._heir_among(earlier, played, times)) is not None:
                 found[earlier] = other, True
             await trio.lowlevel.checkpoint()
         for earlier in [earlier for earlier in self._pairs if source_name(earlier.name) == name]:
@@ -269,25 +312,39 @@ class Succession:
         for earlier, (heir, overlaps) in found.items():
             self._note(earlier, heir, overlaps=overlaps)
 
-    async def _heir_among(self, earlier: Record, named: list[Record]) -> Record | None:
-        """Return the first later file of another artifact that has any of a file's games."""
+    async def _heir_among(self, earlier: Record, named: list[Record], times: list[int]) -> Record | None:
+        """Return the first later file of another artifact that has any of a file's games.
+
+        `times` are those at which the files of its name were last published, in order.
+        """
         renamed = filter(None, map(self._query.visible, self._renamed.get(earlier, ())))
-        heirs = [heir for heir in (*named, *renamed) if self._may_be_heir(earlier, heir)]
+        heirs = [heir for heir in (*named, *renamed) if not self._is_ruled_out(earlier, heir)]
+        first_later = bisect_right(times, earlier.attrs.published_at)
         related = []
         for heir in sorted(heirs, key=lambda heir: heir.attrs.began_at):
-            if (earlier, _state_of(heir)) in self._unrelated:
-                continue
-            times = (other.attrs.published_at for other in named)
-            between = sum(earlier.attrs.published_at < time < heir.attrs.began_at for time in times)
-            is_equal = heir.root == earlier.root
-            overlaps = is_equal or await self._overlaps(earlier, heir, searches=between < _SEARCHED)
-            if overlaps:
+            between = bisect_left(times, heir.attrs.began_at) - first_later
+            if await self._is_related(earlier, heir, searches=between < _SEARCHED):
                 related.append(heir)
-            else:
-                self._unrelated[earlier, _state_of(heir)] = overlaps is not None
         # Twins need no decision (`folders/delivery/twins.py`), until a third file continues both.
         are_twins = all((heir.root, heir.name) == (earlier.root, earlier.name) for heir in related)
         return None if are_twins else related[0]
+
+    def _is_ruled_out(self, earlier: Record, heir: Record) -> bool:
+        basis = self._why_unrelated(earlier, heir)
+        if basis is None or (basis is _Basis.SAMPLES and may_regain(earlier, heir)):
+            return not self._may_be_heir(earlier, heir)
+        return True
+
+    async def _is_related(self, earlier: Record, heir: Record, *, searches: bool) -> bool:
+        """Return whether samples show a common game, and remember if they do not."""
+        if self._why_unrelated(earlier, heir) is not None:
+            with suppress(*UNREADABLE):
+                return await self._samples.has_regained(earlier, heir)
+            return False
+        overlaps = heir.root == earlier.root or await self._overlaps(earlier, heir, searches=searches)
+        if not overlaps:
+            self._note_unrelated(earlier, heir, _Basis.UNREADABLE if overlaps is None else _Basis.SAMPLES)
+        return bool(overlaps)
 
     async def _overlaps(self, earlier: Record, heir: Record, *, searches: bool) -> bool | None:
         """Compare samples; None if we cannot read both."""
@@ -358,15 +415,20 @@ class Succession:
         self._dirty |= {source_name(record.name): None for record in self._renamed}
         present = set(held)
         self._unrelated = {
-            pair: True for pair, is_known in self._unrelated.items() if is_known and pair[0] in present
+            earlier: {key: found for key, found in heirs.items() if found.basis is not _Basis.UNREADABLE}
+            for earlier, heirs in self._unrelated.items()
+            if earlier in present
         }
 
     def _state_of_name(self, name: str) -> int:
         """Return a hash that changes with the files of a name, and otherwise every `_RETRY` seconds."""
-        files = (
-            (_state_of(record), is_gone(self._query, record.origin)) for record in self._held_named(name)
-        )
-        return hash((trio.current_time() // _RETRY, self._query.successions.changes, *files))
+        query, now = self._query, trio.current_time()
+        held = self._held_named(name)
+        files = ((_state_of(record), is_gone(query, record.origin)) for record in held)
+        recently = 1000 * (query.wall(now) - _REFILLING)
+        rotated = (record for record in held if record.attrs.is_rotated)
+        young = (record.root for record in rotated if record.attrs.began_at > recently)
+        return hash((now // _RETRY, query.successions.changes, *files, *young))
 
     async def _find_renamed(
         self, orphans: list[Record], held: list[Record]
@@ -403,9 +465,19 @@ class Succession:
         others = (
             holder for holder in certificates if holder.name not in (self._query.name, pair.heir.origin)
         )
-        return [holder.peer_id for holder in others if allows(holder.may, pair.earlier.kind, name)]
+        signers = (holder.peer_id for holder in others if allows(holder.may, pair.earlier.kind, name))
+        return [peer for peer in signers if self._is_for(peer, pair)]
+
+    def _is_for(self, peer: PeerId, pair: _Pair) -> bool:
+        """Return whether a member should make a pair's remainder.
+
+        Its signer keeps a remainder for good. A player that did so every day would fill its disk.
+        """
+        return not pair.is_rotation or self._query.is_wanted_by(peer, pair.earlier)
 
     def _may_sign(self, pair: _Pair) -> bool:
+        if not self._is_for(self._engine.core.me, pair):
+            return False
         is_leaving = self._query.is_draining() or self._query.is_drained()
         return self._query.may_publish(pair.earlier.kind, name_of_decision(pair.earlier)) and not is_leaving
 
@@ -443,7 +515,7 @@ class Succession:
         heir = self._readable(pair.heir)
         try:
             if not await self._decider.decide(pair.earlier, heir, compares=True):
-                self._unrelated[pair.earlier, _state_of(pair.heir)] = True
+                self._note_unrelated(pair.earlier, pair.heir, _Basis.ALL_GAMES)
                 self._forget(pair.earlier)
         except (*UNREADABLE, RinggossipError) as error:
             if self._engine.store.path_of(heir) is None:
@@ -526,6 +598,6 @@ class Succession:
             self._wake.set()
 
 
-def _state_of(heir: Record) -> str:
+def _state_of(heir: Record) -> object:
     """Return what changes when a file may have gained the games of another."""
-    return f"{file_id(heir)} {heir.metadata.get(EPOCH)}"
+    return heir.key, heir.attrs.began_at, heir.metadata.get(EPOCH)

@@ -207,6 +207,7 @@ class VersionVerbs:
             kind,
             first_contact=self._first_contact,
             ask_authors=self._authors.wait,
+            until_decided=self._deliveries.until_decided,
             inbox=self._deliveries.inboxes.get(kind),
         )
         if kind == "models":

@@ -451,7 +451,7 @@ class Authorship:
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
         is_lost = known is not None and (known.store != self._store or self._flags.is_lost(key))
-        draft = with_beginning(known, draft, is_lost=is_lost)
+        draft = with_beginning(known, draft, is_lost=is_lost, is_source_gone=is_source_gone)
         if known is not None:
             by_mirror = self._catalog.has_ended_with_history(known)
             draft = following(known, draft, self._catalog.unlisted(known), is_ended_by_mirror=by_mirror)
@@ -657,7 +657,8 @@ class Authorship:
             return self.publish(rollback_draft(REPUBLICATION, lost, lost, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), recreated=True, forced=True, stamp=ours.stamp)
         if KINDS[ours.kind].has_games and not is_begun_apart(ours.attrs, lost.attrs.began_at):
-            draft = replace(draft, attrs=ours.attrs._replace(began_at=ours.attrs.resumed_at))
+            attrs = ours.attrs._replace(began_at=ours.attrs.resumed_at, is_rotated=False)
+            draft = replace(draft, attrs=attrs)
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 
     @property

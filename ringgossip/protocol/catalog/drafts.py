@@ -5,6 +5,7 @@ the earlier epoch (`content/descent.py`).
 """
 
 from dataclasses import replace
+from operator import attrgetter
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import position
@@ -162,23 +163,31 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
     return replace(draft, metadata=metadata)
 
 
-def with_beginning(known: Record | None, draft: Draft, *, is_lost: bool) -> Draft:
-    """Mark games with the time at which their file began. `is_lost`: this data folder never had `known`."""
+def with_beginning(known: Record | None, draft: Draft, *, is_lost: bool, is_source_gone: bool) -> Draft:
+    """Mark games with the time at which their file began, and with whether it was rotated.
+
+    `is_lost`: this data folder never had `known`. `is_source_gone` also holds if it has offloaded that.
+    """
     if not KINDS[draft.kind].has_games:
         return draft
     attrs = draft.attrs
-    before = 0 if known is None else known.attrs.began_at
     if known is None:
-        began_at = attrs.published_at
-    elif draft.amends or draft.withdrawn:
-        began_at = before
-    elif not is_lost or known.root == draft.root:
-        began_at = max(before, attrs.began_at)
-    elif is_begun_apart(attrs, before):
-        began_at = attrs.began_at  # We had begun it before we heard of `known`.
-    else:
-        began_at = max(before + 1, attrs.resumed_at or attrs.published_at)
-    return replace(draft, attrs=attrs._replace(began_at=began_at))
+        return _begun(draft, attrs.published_at, is_rotated=False)
+    before = known.attrs
+    if draft.amends or draft.withdrawn:
+        return _begun(draft, before.began_at, is_rotated=before.is_rotated)
+    has_replaced_file = is_source_gone or (draft.begins_anew and not before.renamed)
+    if known.root == draft.root or not (is_lost or has_replaced_file):
+        later = max(before, attrs, key=attrgetter("began_at"))
+        return _begun(draft, later.began_at, is_rotated=later.is_rotated)
+    if is_lost and is_begun_apart(attrs, before.began_at):
+        return draft  # We had begun it before we heard of `known`.
+    began_at = max(before.began_at + 1, attrs.resumed_at or attrs.published_at)
+    return _begun(draft, began_at, is_rotated=not is_lost)
+
+
+def _begun(draft: Draft, began_at: int, *, is_rotated: bool) -> Draft:
+    return replace(draft, attrs=draft.attrs._replace(began_at=began_at, is_rotated=is_rotated))
 
 
 def is_begun_apart(attrs: VersionAttributes, lost_began_at: int) -> bool:

@@ -152,6 +152,7 @@ class Queries(MemberQueries):
         self.records_of = m.choice.records  # of a slot, listed or not
         self.versions_by_author = m.choice.versions_by_author
         self.obtainable_versions = m.choice.obtainable
+        self.is_wanted_by = m.rules.is_wanted_by
         self.delivery_candidates = m.choice.candidates
         self.delivery = pointer_rules.delivery  # the version that belongs at a path
         self.authors_left_out = m.choice.left_out

@@ -119,7 +119,19 @@ class DatabaseReader:
             full_pass=taken.full_pass,
             deletion=taken.deletion,
         )
-        return read._replace(sample=taken.sample, recreated=recreated) if rules.has_games else read
+        if not rules.has_games:
+            return read
+        begins_anew = recreated and taken.begins_anew and not self._is_still_shared(earlier, path, reading)
+        return read._replace(sample=taken.sample, recreated=recreated, begins_anew=begins_anew)
+
+    def _is_still_shared(self, sample: bytes, path: Path, reading: Reading) -> bool:
+        """Return whether the file that had this path was renamed within the shared folders.
+
+        A recorder renames `selfplay.db` to `monday.db`, and begins the next. Readers get the old games under
+        the new name, so the next file can have the old one's path.
+        """
+        paths = map(Path, reading.shared_paths(Sample.unpack(sample).inode))
+        return any(self._live.helper.is_sampled_file(other, sample) for other in paths if other != path)
 
     def _resume_following(self, path: Path, stored: StoredFile, fingerprint: bytes) -> None:
         """Spare a large database that has not changed since our last run the pass for its next game."""

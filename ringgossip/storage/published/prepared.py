@@ -31,6 +31,7 @@ class Prepared:
     modified_ns: int = 0  # mtime of the source; 0: unknown
     # An SQLite database that does not continue the one that this data folder last published under this name.
     recreated: bool = False
+    begins_anew: bool = False  # see `Draft.begins_anew`
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
     parts: bytes = b""  # see `VersionAttributes.parts`; the publisher adds them
     file_names: bytes = b""  # likewise
@@ -52,6 +53,7 @@ class SourceRead(NamedTuple):
     full_pass: bool = False
     sample: bytes = b""
     recreated: bool = False
+    begins_anew: bool = False
     deletion: Deletion = NO_DELETION
 
 

@@ -147,6 +147,7 @@ class Publishing:
             full_pass=taken.full_pass,
             modified_ns=min(max([0, *(mtime for mtime, _ in files)]), 2**63 - 1),
             recreated=taken.recreated,
+            begins_anew=taken.begins_anew,
             deletion=taken.deletion,
             files=() if stored.listing is None else files,
             evidence=taken.evidence,

@@ -123,6 +123,7 @@ class SnapshotTaken:
     configs: str = ""  # The games' boards and player counts.
     sample: bytes = b""  # A few of its games (`samples.py`).
     recreated: bool = False  # It does not continue the version that the sample `earlier` is from.
+    begins_anew: bool = False  # It is a new database in the place of that one: see `samples.begins_anew`.
     overlay: Sequence[int] | None = None  # If the file is an overlay, the chunks that it stores.
     deletion: Deletion = NO_DELETION  # since the version that the sample `earlier` is from
     is_synced: bool = True  # see `Reading.in_batch`
@@ -256,6 +257,11 @@ class SnapshotHelper:
     def examine(self, copy: Path) -> bytes:
         """Like `sample`, but read as much as a snapshot does. May also raise `ArtifactRefused`."""
         return self._ask({"operation": "examine", "source": str(copy.absolute())}, None)[1]
+
+    def is_sampled_file(self, source: Path, sample: bytes) -> bool:
+        """Return whether a user's database is the file that a sample was taken from."""
+        request = {"operation": "identify", "source": str(source.absolute()), "sample": sample.hex()}
+        return bool(self._ask(request, None)[0]["is_same"])
 
     def fingerprint(self, source: Path) -> bytes:
         """Cheaply compute 32 bytes that change with every commit to the database at `source`.

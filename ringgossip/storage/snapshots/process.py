@@ -47,12 +47,14 @@ from ringgossip.storage.snapshots.row_counts import count_up_to
 from ringgossip.storage.snapshots.samples import (
     Sample,
     add_census,
+    begins_anew,
     count_rows,
     deleted_rows,
     emptied_games,
     file_identity,
     follow_renamed_columns,
     is_recreated,
+    is_sampled_file,
     lacks_sampled_game,
     take_sample,
 )
@@ -95,6 +97,7 @@ class _Examiner:
     sample: bytes
     rows: int
     recreated: bool
+    begins_anew: bool
     _finished: tuple[list[Run], FinishedGames] | None
     _emptied: Run = b""
     _deleted_rows = NO_DELETION
@@ -121,11 +124,13 @@ class _Examiner:
             sample.finished = summarise(runs)
             self._finished = runs, sample.finished
         self.recreated = False
+        self.begins_anew = False
         if self._earlier:
             continuity = self._known.continuity(self._earlier)
             earlier = Sample.unpack(self._earlier)
             follow_renamed_columns(database, self._file, earlier)
             self.recreated = is_recreated(database, self._file, earlier, continuity)
+            self.begins_anew = self.recreated and begins_anew(database, self._file, earlier)
             self._emptied = emptied_games(database, earlier)
             # A version without a roster has only its sample to compare with.
             self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
@@ -251,6 +256,7 @@ def take_snapshot(
         "overlay": written.overlay,
         "sample": examiner.sample.hex(),
         "recreated": examiner.recreated,
+        "begins_anew": examiner.begins_anew,
         "deletion": examiner.deletion(),
     }
     return facts, written.hashes
@@ -350,6 +356,11 @@ def find_connection(source: str) -> Answer:
     return {"is_connected": None}, b""
 
 
+def identify(source: str, sample: str) -> Answer:
+    """Return whether `source` is the file that a sample, in hex, was taken from."""
+    return {"is_same": is_sampled_file(Path(source), Sample.unpack(bytes.fromhex(sample)))}, b""
+
+
 def sample_copy(source: str) -> Answer:
     """Return a sample of the games in one of our own full copies."""
     with _open(Path(source)) as database:
@@ -380,6 +391,7 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
     "fingerprint": take_fingerprint,
     "format": find_format,
     "connection": find_connection,
+    "identify": identify,
     "sample": sample_copy,
     "examine": examine_copy,
     "release": release_hold,

@@ -244,6 +244,41 @@ def is_recreated(database: Queryable, file: str, earlier: Sample, continuity: Co
     return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
 
 
+def begins_anew(database: Queryable, file: str, earlier: Sample) -> bool:
+    """Return whether a database that `is_recreated` has taken the place of one with a table `games`.
+
+    A recorder deletes `selfplay.db` and creates it again, or empties its table. Readers must then keep the
+    old games. They must not if the user has only deleted the latest games, or has rewritten all rows in a
+    migration. So the same file begins anew only if it has lost its newest game, and nearly all others.
+    """
+    if not earlier.games:
+        return False
+    if file != earlier.file or not _columns(database, earlier.table):
+        return True
+    try:
+        found = [_is_same(database, earlier, game, file) for game in earlier.games]
+    except sqlite3.Error, UnicodeError:
+        return False  # A migration has dropped a column.
+    equal_by_chance = 0 if tells_games_apart(earlier) else _MIN_SAME * len(found)
+    return found[0] is None and found.count(True) <= equal_by_chance
+
+
+def is_sampled_file(path: Path, earlier: Sample) -> bool:
+    """Return whether a user's file is the one that `earlier` was taken from, under another name.
+
+    A new file may get the inode of a deleted one. Where no generation number shows that, the games do.
+    """
+    with contextlib.suppress(OSError, sqlite3.Error):
+        if file_identity(path) != earlier.file:
+            return False
+        _inode, _, generation = earlier.file.partition(" ")
+        if generation:
+            return True
+        with open_copy(path) as database:
+            return overlap(database, earlier) is not Overlap.NONE
+    return False
+
+
 def lacks_sampled_game(database: Queryable, earlier: Sample) -> bool:
     """Return whether a finished game of the sample is gone. In doubt, it is."""
     finished = (game for game in earlier.games or () if not game.in_progress)
@@ -374,6 +409,14 @@ def has_any_game(database: sqlite3.Connection, sample: Sample) -> bool:
         with contextlib.suppress(sqlite3.OperationalError):  # It has another schema.
             if any(_is_same(database, table, game, "another") for game in games):
                 return True
+    return False
+
+
+def has_other_game(database: sqlite3.Connection, sample: Sample) -> bool:
+    """Return whether `database` has another game under the key of a finished one in another's sample."""
+    games = _reduced(sample, _payload(sample) or _without_flags(sample))
+    with contextlib.suppress(sqlite3.OperationalError):  # It has another schema.
+        return any(_is_same(database, sample, game, "") is False for game in games if not game.in_progress)
     return False
 
 

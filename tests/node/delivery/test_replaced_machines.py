@@ -194,24 +194,6 @@ async def test_inbox_gets_no_file_again_that_was_taken(start, a, b):
     await finds(a, "new")
 
 
-@each_format
-@pytest.mark.parametrize("is_off", [pytest.param(False, marks=pytest.mark.release), True])
-def test_file_that_its_user_recreates_is_replaced(tmp_path, name, is_off):
-    @on(a=READER, b=PLAIN_PLAYER)
-    async def story(start, a, b):
-        path = play(b, name, *OLD)
-        await finds(a, *OLD)
-        if is_off:
-            await b.stop(cleanly=True)
-        path.unlink()
-        play(b, name, "new", "newer")
-        if is_off:
-            await start(b)
-        await finds(a, "new", "newer")
-
-    story(tmp_path)
-
-
 # --- a file that continues ------------------------------------------------------------------------
 
 

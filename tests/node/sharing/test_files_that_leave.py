@@ -63,7 +63,7 @@ async def test_last_games_arrive_from_files_that_have_left(start: Start, a: Mach
     await trio.sleep(5)
 
     assert labels_in(b.data / "replicas") == games
-    assert labels_in(b.work / "games/a/r.db") == labels_in(rotated)
+    assert labels_in(b.work / "games") == games
     assert (b.work / "games/a/l.jsonl").read_text() == "[1]\n[2]\n"
     assert open_files(a.work) == [str(rotated)]
     assert not warnings(a)

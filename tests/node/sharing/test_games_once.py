@@ -107,6 +107,7 @@ async def test_other_games_with_the_same_inode_withdraw_nothing(trainer, player,
         assert verdicts == [Comparison.OTHER_FILE]
 
 
+@pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)  # The old games of a database stay delivered.
 async def test_name_with_an_earlier_epoch_stays_listed_but_is_not_delivered(trainer, player, file, delivered):
     async with trainer as alice, player("bob", alice):
         await until_async(delivered)

@@ -113,6 +113,8 @@ class Wants:
                 return Refusal("not_wanted", reason)
         elif _is_chosen_as_holder(verdict) and self._placement.is_skipped_spot(peer, record):
             return Refusal("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
+        elif _is_chosen_as_holder(verdict) and self._catalog.successions.rotated_by(record) == member.name:
+            return Refusal("not_wanted", f"{member.name} has rotated these games away")
         return verdict
 
     # --- this node ----------------------------------------------------------------------------------

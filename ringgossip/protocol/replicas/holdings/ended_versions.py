@@ -25,6 +25,7 @@ from ringgossip.content.catalog import Catalog, Unlisted
 from ringgossip.content.descent import descent, outlasts_expiry
 from ringgossip.content.extracts import extracted_from
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.successions import decision_in
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.holdings.inventory import Versions
@@ -131,12 +132,12 @@ class EndedVersions:
         if newest is None or not newest.expires_at or not self._caught_up():
             return False
         if record.is_jsonl:
-            return self._is_older_than_lifetime(record, newest)
+            return self._is_older_than_lifetime(record.attrs.published_at, newest)
         if not descent(record, newest).is_separate:
             return False  # It is an earlier state of the present file.
         if outlasts_expiry(record, newest):
             return False  # It was offloaded to be kept for good, so a later file's lifetime does not apply.
-        return self._is_older_than_lifetime(self._last_of_same_file(record), newest)
+        return self._is_older_than_lifetime(self._last_of_same_file(record).attrs.published_at, newest)
 
     def _last_of_same_file(self, record: Record) -> Record:
         """Return the latest among `record` and the versions held that are states of the same file."""
@@ -147,9 +148,9 @@ class EndedVersions:
         ]
         return max([record, *same_file], key=lambda held: held.sequence)
 
-    def _is_older_than_lifetime(self, record: Record, newest: Record) -> bool:
-        """Return whether the lifetime that `newest` states has passed since `record` was published."""
-        expires_at = newest.attrs._replace(published_at=record.attrs.published_at).expires_at
+    def _is_older_than_lifetime(self, time: int, newest: Record) -> bool:
+        """Return whether the lifetime that `newest` states has passed since a time in Unix milliseconds."""
+        expires_at = newest.attrs._replace(published_at=time).expires_at
         # 0 means never. `expired_until` is the present time, as far as other members confirm our clock.
         return 0 < expires_at <= self._catalog.expired_until
 
@@ -184,4 +185,17 @@ class EndedVersions:
             return Unlisted.WITHDRAWN
         if self._catalog.is_renamed(newest):
             return Unlisted.NO
-        return self._catalog.unlisted(newest)
+        if unlisted := self._catalog.unlisted(newest):
+            return unlisted
+        return Unlisted.EXPIRED if self._is_outlived_remainder(extract, newest) else Unlisted.NO
+
+    def _is_outlived_remainder(self, record: Record, newest: Record) -> bool:
+        """Return whether a remainder's source was replaced longer ago than the lifetime of its name.
+
+        A player has rotated its database for a month, and only then gets a `retention:` rule. The remainders
+        were signed without a lifetime.
+        """
+        decision = decision_in(record)
+        if decision is None or decision.sequence >= newest.sequence or not self._caught_up():
+            return False
+        return self._is_older_than_lifetime(decision.heir_began_at, newest)

@@ -498,10 +498,16 @@ class Placement:
         return [member for member in takers if may_push(me, member, record.kind)]
 
     def members_that_may_take(self, record: Record, members: Iterable[Candidate]) -> Iterator[Candidate]:
-        """Leave out a version's author, the spots that repair skips, and the members that may not read it."""
+        """Leave out a version's author, the spots that repair skips, and the members that may not read it.
+
+        A player rotates its database to free its disk. It gets those games back only from a node that leaves.
+        """
         skips_spots = not self.draining and self.skips_spots(record)
+        player = "" if self.draining else self._catalog.successions.rotated_by(record)
         for member in members:
             if member.name == record.origin:
+                continue
+            if member.name == player and not selects(member, record):
                 continue
             if is_batch(record.name):
                 if not selects(member, record):

@@ -94,10 +94,13 @@ class DeliveryNeeds:
         copies. `is_there` returns whether a pointer's target is present. Returns the effects that start the
         downloads.
         """
-        previous = self._lacking.pop((folder, slot), None)
+        # A file of games may get another path once it is compared with the file before it. Its first slot is
+        # never checked again, so the needs of all its paths are stored together.
+        usual_slot = slot._replace(at="")
+        previous = self._lacking.pop((folder, usual_slot), None)
         old_needs = previous.needs if previous else ()
         record = self._choice.awaited(slot, has, now)
-        if record is None:
+        if record is None or (record.kind == "games" and folder.slot_of(record.key) != slot):
             return self._replace_needs(old_needs, (), now)
 
         is_lacking = _is_newer_pointer(record, has) or not folder.has(slot, record.root.hex())
@@ -107,7 +110,7 @@ class DeliveryNeeds:
         # `problems` names the versions that `keep:` withholds, except for games, which `status` only counts.
         may_be_reported = is_lacking and not KINDS[record.kind].has_games
         if needs or may_be_reported:
-            self._lacking[folder, slot] = _Awaited(record, needs)
+            self._lacking[folder, usual_slot] = _Awaited(record, needs)
         if lacks_new_version and KINDS[record.kind].live:
             self._growing.on_version_awaited(record, now)
         return self._replace_needs(old_needs, needs, now)

@@ -176,10 +176,17 @@ class KeepRules:
             held = [
                 self._dated(record) for record, claims in claims_by_copy.items() if claims & _COUNTED_CLAIMS
             ]
+            for version in held:
+                version.counts &= not self._is_rotated_away(version.record)
             expected = self._expected_after_download(key, held)
         crossed_held = windows.held.put(key, held)
         crossed_expected = windows.expected.put(key, expected)
         self._on_limit_crossed(key.kind, crossed_held, crossed_expected, now)
+
+    def _is_rotated_away(self, record: Record) -> bool:
+        """Return whether a version is of an earlier file, for which its remainder counts toward `newest`."""
+        visible = self._versions.visible(record.key) or record
+        return visible.attrs.is_rotated and visible.attrs.began_at != record.attrs.began_at
 
     def _expected_after_download(self, key: ArtifactKey, held: list[Dated]) -> list[Dated]:
         """Return a list of the one version that would be visible after all downloads; empty if none would."""
