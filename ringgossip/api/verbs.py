@@ -128,6 +128,7 @@ class Verbs:
 
         A job on several machines gets its last whole step back. With `set_aside`, this machine's part of a
         later step is renamed to a hidden backup, and that step ends, so that the program picks the whole one.
+        Without `set_aside`, the call also waits for a newest version whose only holder has just gone away.
         """
 
     @waiting()

@@ -235,7 +235,7 @@ def withdraw_command(
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
-@click.option("--set-aside", is_flag=True, help="With --all: hide our part of a step that lacks a machine.")
+@click.option("--set-aside", is_flag=True, help="With --all: give up a save whose machine is away.")
 @timeout_option
 @data_option
 @json_option
@@ -251,11 +251,12 @@ def wait_command(
     as_json: bool,
     **which: Any,
 ) -> None:
-    """Wait until the newest obtainable version of NAME is on this node, and print its path.
+    """Wait until the newest version of NAME is on this node, and print its path.
 
-    The node downloads it even if its placement rules would not. If only an older version is here at the
-    timeout, that path is printed with a warning. Exit code 1 if no version is here; the error says what is
-    known about the artifact.
+    The node downloads it even if its placement rules would not. Exit code 1 if it is not here at the timeout;
+    the error says what is known about it. An older version is printed, with a warning, once the newest one's
+    only holder has been away for `repair_after_seconds`, or --set-aside has given it up. That flag also hides
+    this machine's part of a step that lacks another machine's.
 
     With --after, wait until the newest delivered checkpoint is another than PATH, and print its path. Give
     what the last call printed, or "" for any checkpoint.

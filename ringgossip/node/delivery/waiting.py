@@ -342,7 +342,7 @@ class WaitForAll:
         """Turn each lost checkpoint into a warning on a later one that is here, or on the last whole save."""
         for path, lost in self._lost.items():
             for index, found in enumerate(self._found):
-                is_later = _supersedes(found.record, lost)
+                is_later = supersedes(found.record, lost)
                 is_earlier = self._query.is_lost(lost) and _is_of_the_save_before(found.record, lost)
                 # A trainer here may have deleted it during the wait.
                 if (is_later or is_earlier) and found.path.exists():
@@ -408,7 +408,7 @@ class WaitForAll:
         del self._missing[path]
 
 
-def _supersedes(later: Record, lost: Record) -> bool:
+def supersedes(later: Record, lost: Record) -> bool:
     """Return whether a trainer can resume from `later` instead. Another shard of its step will not do."""
     if lost.kind != "models" or is_thinner(later, lost) or position(later) < position(lost):
         return False

@@ -21,6 +21,7 @@ from ringgossip.folders.mirror.resuming import (
 )
 from ringgossip.kinds import KINDS
 from ringgossip.node.author_folders import AuthorFolders
+from ringgossip.node.delivery.awaited_holders import wait_for_holders
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.delivery.next_checkpoint import next_checkpoint
@@ -213,9 +214,14 @@ class VersionVerbs:
         if kind == "models":
             with trio.move_on_at(deadline):
                 await waiting.catalog_known()
+        await wait_for_holders(self._engine, folders, kind, deadline, set_aside=set_aside)
+        if kind == "models":
             resumed = await self._prepare_jobs(steps, folders if own.mirrors else [], set_aside, deadline)
             await self._bring_back(_delivered_to(folders, last_good), deadline)
         there = await waiting.run(_until(deadline))
+        # A holder may have gone meanwhile. If it has come back, all must be checked again.
+        if await wait_for_holders(self._engine, folders, kind, deadline, set_aside=set_aside):
+            return await self.wait_for_all(kind, timeout=_until(deadline))
         for found in there:
             own.require_whole(found.record, found.path)
         about_folder = steps.killed_saves([point for point, _ in resumed])

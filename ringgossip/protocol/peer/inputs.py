@@ -225,6 +225,10 @@ class PeerCore:
             out += m.older_version_repair.fetch(record, now)
         return finish(m, out, now)
 
+    def give_up_versions(self, records: Iterable[Record]) -> None:
+        """Let `wait` accept older versions, although the holders of these may yet return."""
+        self.machines.awaited_versions.give_up(records)
+
     def retain(self, record: Record, *, is_retained: bool) -> None:
         """Keep a version whatever would remove it, or end that. Calls nest."""
         if is_retained:

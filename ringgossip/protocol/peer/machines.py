@@ -95,6 +95,7 @@ from ringgossip.protocol.replicas.holdings.relayed_receipts import RelayedReceip
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.holdings.unsent_versions import UnsentVersions
+from ringgossip.protocol.replicas.redundancy.awaited_versions import AwaitedVersions
 from ringgossip.protocol.replicas.redundancy.backup_copies import BackupCopies
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions, Substitution
@@ -585,6 +586,7 @@ class Machines:
         self.lost_versions = LostVersions(
             context, self.older_versions, self.repair, self.older_version_repair
         )
+        self.awaited_versions = AwaitedVersions(context, self.absent_holders)
         self.batches: Batches = Batches(
             context,
             audience=self.audience,

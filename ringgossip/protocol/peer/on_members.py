@@ -33,6 +33,7 @@ def on_member_up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)
     m.lost_versions.on_member_changed(notice.peer, now)
+    m.awaited_versions.on_member_up(notice.peer, now)
     m.departed_holders.on_member_up(notice.peer)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.fetches.member_up(now)

@@ -152,6 +152,7 @@ class Queries(MemberQueries):
         self.records_of = m.choice.records  # of a slot, listed or not
         self.versions_by_author = m.choice.versions_by_author
         self.obtainable_versions = m.choice.obtainable
+        self.awaited_versions = m.awaited_versions.all  # Their only holders are away, and may return.
         self.is_wanted_by = m.rules.is_wanted_by
         self.delivery_candidates = m.choice.candidates
         self.delivery = pointer_rules.delivery  # the version that belongs at a path
@@ -506,7 +507,9 @@ class Queries(MemberQueries):
         """Return the state of the cluster, from the latest status reports."""
         m = self._m
         in_doubt = m.lost_versions.authors_in_doubt()
-        return overview(self.shown_members(now), m.reports, now, in_doubt, self.long_gone_members(now))
+        is_waiting = bool(m.lost_versions.authors_being_checked() or m.awaited_versions.all(now))
+        members, long_gone = self.shown_members(now), self.long_gone_members(now)
+        return overview(members, m.reports, now, in_doubt, long_gone, is_waiting=is_waiting)
 
     def run(self, now: float, *, of_all: bool) -> dict[str, list[dict[str, Any]]]:
         """Return `checkpoints`, `readers` and `queues`. With `of_all`, the readers of all recent reports."""

@@ -117,17 +117,20 @@ def overview(
     now: float,
     in_doubt: Collection[str] = (),
     long_gone: Collection[str] = (),
+    *,
+    is_waiting: bool = False,
 ) -> Overview:
     """Return the cluster overview as this node knows it.
 
     `in_doubt` names the nodes that published a file whose newest version may be on no living node.
+    `is_waiting` says that such a version is still being looked for, or that its holder is expected back.
     """
     known = reports.known(now)
     nodes = tuple(
         _node(member, known.get(member.peer), reports, member.name in in_doubt, member.name in long_gone)
         for member in sorted(members, key=lambda member: member.name)
     )
-    return Overview(tuple(clauses(nodes, lacks_holders=bool(in_doubt))), mood(nodes), nodes)
+    return Overview(tuple(clauses(nodes, lacks_holders=bool(in_doubt))), mood(nodes, is_waiting), nodes)
 
 
 def _node(
@@ -191,15 +194,15 @@ def problems_of(nodes: Sequence[NodeView]) -> dict[Problem, list[str]]:
 # --- the summary ----------------------------------------------------------------------------------
 
 
-def mood(nodes: Sequence[NodeView]) -> str:
+def mood(nodes: Sequence[NodeView], is_waiting: bool = False) -> str:
     """Return `trouble` if an operator must act, `moving` if data has yet to spread, or else `good`."""
-    if not any(node.here for node in nodes) or problems.verdict(problems_of(nodes)) != problems.HEALTHY:
+    found = problems_of(nodes)
+    if not any(node.here for node in nodes) or problems.verdict(found) != problems.HEALTHY:
         return "trouble"
-    return (
-        "moving"
-        if any(node.lacked or node.figures.get("publishing") or node.is_scanning for node in nodes)
-        else "good"
-    )
+    if any(problem.code == "artifacts_lost" and problem.severity != NOTE for problem in found):
+        return "trouble"  # Every running node is healthy, but readers lack a newest version.
+    is_spreading = any(node.lacked or node.figures.get("publishing") or node.is_scanning for node in nodes)
+    return "moving" if is_spreading or is_waiting else "good"
 
 
 def _unreported(nodes: Sequence[NodeView]) -> list[str]:

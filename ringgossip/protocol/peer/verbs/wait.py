@@ -1,7 +1,8 @@
 """`wait`: wait until the newest obtainable version of a name is here.
 
 The target version is fixed when the request begins, so an author that publishes faster than we download
-cannot make the caller wait forever. The target only moves to an older version, if it has no live holder.
+cannot make the caller wait forever. The target only moves to an older version, if it has no live holder,
+and none that is expected back (`replicas/redundancy/awaited_versions.py`).
 """
 
 from typing import Final
@@ -115,7 +116,8 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
         if is_growing_file:
             yield from _wait_for_routine_records(m, slot, deadline)
         listed = m.choice.listed(slot)
-        winner = m.choice.winning_version(listed)
+        awaited = m.awaited_versions.of(listed[0], m.tasks.now) if listed else None
+        winner = m.choice.winning_version(listed) if awaited is None else awaited.record
         target = _next_target(target, winner, newer_than)
         wanted = _version_to_request(listed, winner)
 
@@ -153,9 +155,9 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
             out = request_download(m, wanted)
         is_waiting_pointless = local is not None and _is_refused(m, wanted)
         if now < deadline and not is_waiting_pointless:
-            until = deadline
+            until = deadline if awaited is None else min(deadline, awaited.until)
             if is_growing_file:
-                until = min(deadline, now + FOLLOW_SECONDS / 2)  # Renew the subscription to routine records.
+                until = min(until, now + FOLLOW_SECONDS / 2)  # Renew the subscription to routine records.
             yield Pause(out, until)
             continue
 
@@ -164,7 +166,7 @@ def wait_for_newest(m: Machines, ticket: int, request: WaitRequest) -> Task[Arri
             yield Pause(out, now)  # The request outlasts this call.
         if local is not None and wanted is not None and is_waiting_pointless:
             return Arrived(local, wanted, m.explainer.why_not_here(wanted, now))
-        why = _why_timed_out(m, slot, wanted, newer_than)
+        why = _why_timed_out(m, slot, wanted, newer_than) if awaited is None else awaited.text(now)
         raise TimedOut(f"{slot.kind} {slot.name} is not here after {request.timeout:g} s: {why}")
 
 

@@ -175,6 +175,10 @@ class AbsentHolders:
             return member is not None  # A report may arrive before the certificate, or name no node at all.
         return self._catalog.revocation(certificate) is None
 
+    def awaited_until(self, peer: PeerId) -> float | None:
+        """Return when we stop waiting for a member; None if we know of no such absence."""
+        return self._awaited_until(peer) if peer in self._absences else None
+
     def _awaited_until(self, peer: PeerId) -> float:
         """Return when we stop waiting for an absent member."""
         return self._absences[peer].since + self._rules.settings.repair_after_seconds

@@ -131,11 +131,14 @@ class LostVersions:
 
     def authors_in_doubt(self) -> set[str]:
         """Return the authors of `without_holder`, and those whose files we are still checking."""
+        return {key.origin for key in self.without_holder()} | self.authors_being_checked()
+
+    def authors_being_checked(self) -> set[str]:
+        """Return the authors of the versions that may just have lost their last living holder."""
         alive = self._membership.alive()
         departed = (self._membership.member(peer) for peer in self._changed_members if peer not in alive)
         suspects = filter(None, map(self._catalog.get, self._suspects))
         return {
-            *(key.origin for key in self.without_holder()),
             *(record.origin for record in suspects if not self._is_available(record)),
             *(member.name for member in departed if member and self._catalog.authored(member.name)),
         }
