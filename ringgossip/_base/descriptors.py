@@ -2,10 +2,12 @@
 
 import os
 import resource
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-_WANTED_LIMIT = 4096  # No more, because the programs of `run:` inherit it, and may close each possible one.
+# No more, because the programs of `run:` inherit it, and may close each possible one. macOS refuses as many.
+_WANTED_LIMIT = 65536 if sys.platform == "linux" else 4096
 
 
 @contextmanager

@@ -315,6 +315,13 @@ class Verbs:
         time limit in seconds, and defaults to the configured `drain_seconds`.
         """
 
+    @waiting()
+    def dismiss(self, path: FilePath) -> list[str]:
+        """Give up the unsent games of the files that have left a shared folder, at or below `path`.
+
+        `drain` no longer fails for them. No artifact changes. Returns the paths that those files had.
+        """
+
     @immediate()
     def notify(self, name: str, /, **fields: Any) -> None:
         """Report an application event from `events.SIGNALS`: `notify("TRAINING_STARTED", node_id="gpu-3")`.

@@ -12,7 +12,7 @@ import click
 
 from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text
 from ringgossip.cli.options import data_option, json_option, local_client
-from ringgossip.cli.output import emit, table
+from ringgossip.cli.output import emit, note, table
 from ringgossip.cli.transfers import time_left, waiting_table
 from ringgossip.problems import HEALTHY, USUAL_IN_A_SMALL_CLUSTER, Problem
 
@@ -46,11 +46,19 @@ _LABELS = {
 
 @click.command("status")
 @click.option("--all", "everything", is_flag=True, help="Also show every figure, and tables in full.")
+@click.option(
+    "--dismiss",
+    metavar="PATH",
+    type=click.Path(path_type=Path),
+    help="Give up the unsent games of files that have left a shared folder, at or below PATH.",
+)
 @data_option
 @json_option
-def status_command(everything: bool, data: Path | None, as_json: bool) -> int:
+def status_command(everything: bool, dismiss: Path | None, data: Path | None, as_json: bool) -> int:
     """Show the local peer's health in one line, with what to do about problems, then a summary."""
     with local_client(data) as client:
+        if dismiss is not None:
+            note(f"dismissed: {names_text(client.dismiss(dismiss)) or f'nothing had left {dismiss}'}")
         status = client.status()
         if as_json and status["saves"] and "readers" in status:  # The readers of a mirror are on other nodes.
             cluster = client.cluster(timeout=1.0)

@@ -95,6 +95,7 @@ class Peer:
         self.trigger_priority_sync = syncing.trigger_priority_sync
         self.hurry_downloads = syncing.hurry_downloads
         self.drain = syncing.drain
+        self.dismiss = syncing.dismiss
         self.termination_noticed = syncing.termination_noticed
         self.notify = syncing.notify
         self.hand_over = Stopping(engine, syncing, monitor).hand_over

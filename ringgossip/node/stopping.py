@@ -59,6 +59,7 @@ class Stopping:
                     nursery.cancel_scope.cancel()
             else:  # Even a short drain would send beyond `budget:`.
                 await self._syncing.flush(_LAST_SCAN)
+            await self._syncing.note_stop()
         finally:
             left_behind = self._report(result, emit)
         return left_behind

@@ -68,6 +68,7 @@ from ringgossip.storage.index.archive import StoredArchive
 from ringgossip.storage.index.connection import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.index.copy_rows import CopyRows
 from ringgossip.storage.index.lost_files import LostFiles
+from ringgossip.storage.index.unsent_rows import UnsentRows
 from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.published.moving import move_source, release_sources
@@ -131,6 +132,7 @@ class Store:
         )
         self.copy_rows = CopyRows(index)
         self.lost_files = LostFiles(index)
+        self.unsent_rows = UnsentRows(index)
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes=threshold(min_free_bytes))
         self.on_quota_exceeded: Callable[[], None] = _ignore

@@ -26,6 +26,7 @@ class Reading(NamedTuple):
     # If set, read this path instead: where a file of games was moved to, or the copy that `commit` has made.
     moved_to: str = ""
     stray_wal: str = ""  # If a database was renamed without its WAL: the path at which to read that WAL.
+    inode: int | None = None  # Raise `Replaced` if the path has another file, or none.
     # Returns the paths of the shared files of games that have an inode. It is called in the reader's thread.
     shared_paths: Callable[[int | None], Iterable[str]] = lambda _: ()
     # Copy a growing log up to its current length, even in a kind such as `models` that refuses growing files.
@@ -65,3 +66,7 @@ class TruncatedSave(ArtifactRefused):
 
 class PassNotDue(SnapshotPostponed):
     """The next version requires reading the whole database, which `pacing.py` does not allow yet."""
+
+
+class Replaced(SnapshotPostponed):
+    """The file that the last scan found has left. Its last games go before those of the next file."""

@@ -208,6 +208,7 @@ class Settling:
         self.secrets: dict[str, str] = {}  # the same, for tokens and keys, which are meant to stay
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
         self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a truncated one
+        self.departing: set[str] = set()  # names whose earlier files have left, and are published first
         self.logs: Collection[str] = ()  # a mirror's log files, which are expected to keep changing
         self.pacers: dict[str, SnapshotPacer] = {}  # of the files for which `is_database` holds
         self.renames = Renames()
@@ -476,7 +477,7 @@ class Settling:
     def may_try(self, name: str, now: float) -> bool:
         """Return whether a file is changed or in doubt, and is not busy, `unfinished` or delayed."""
         seen = self.seen[name]
-        if seen.busy or name in self.unfinished:
+        if seen.busy or name in self.unfinished or name in self.departing:
             return False
         if seen.done == seen.signature and not seen.is_in_doubt:
             return False

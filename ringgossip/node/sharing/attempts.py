@@ -35,6 +35,7 @@ from ringgossip.folders.sharing.reading import (
     Evidence,
     PassNotDue,
     Reading,
+    Replaced,
     StillOpen,
     TruncatedSave,
     Unfinished,
@@ -79,6 +80,7 @@ class Attempts:
     sidecars: Sidecars | None
     copies: SharedCopies | None = None  # with `dedupe`
     shared_paths: Callable[[int | None], Iterable[str]] = AS_IT_IS.shared_paths  # see `Reading`
+    held_inodes: dict[str, int] = field(default_factory=dict)  # by name: see `followed_files.py`
     stray_wals: StrayWals = field(default_factory=StrayWals)
 
     async def publish(
@@ -113,6 +115,9 @@ class Attempts:
             is_whole = name not in self.stray_wals.by_name
             if self.copies is not None and is_whole and (root := self.copies.unchanged_root(name, state)):
                 self._note(name, files.pop(name), OnlyACopy(root), started)
+        for name in files.keys() & self.settling.departing:
+            self.settling.seen[name].busy = False
+            del files[name]
         if not files:
             return
         links = {name for name, path in real.items() if path != self.scanner.top / name}
@@ -138,20 +143,18 @@ class Attempts:
         for (name, signature), outcome in zip(files.items(), outcomes, strict=True):
             self._note(name, signature, outcome, started)
 
-    async def publish_departed(self, name: str, path: Path) -> str:
-        """Publish a file that has left the folder, and can be read at `path`; return why that failed."""
+    async def publish_departed(self, name: str, reading: Reading) -> Exception | None:
+        """Publish a file that has left the folder; return why that failed. Raises `PeerGone`."""
         share = self.share
-        reading = Reading(moved_to=str(path), shared_paths=self.shared_paths)
+        reading = reading._replace(shared_paths=self.shared_paths)
         last = Publication(
             share.kind, share.folder / name, name, share.metadata, revive=False, reading=reading
         )
-        try:
-            [outcome] = await self.publish_usual([last])
-        except PeerGone:
-            return ""
-        # An attempt that was under way may have read the next file of this name.
-        self.settling.try_again(name)
-        return str(outcome).replace(str(path), "it") if isinstance(outcome, Exception) else ""
+        [outcome] = await self.publish_usual([last])
+        if isinstance(outcome, PeerGone):
+            raise outcome
+        self.settling.try_again(name)  # The next file of this name may have been published before it.
+        return outcome if isinstance(outcome, Exception) else None
 
     def as_part_of_save(self, name: str, signature: Signature) -> Publication:
         """Return how a file will be read and checked when its save is published."""
@@ -201,6 +204,7 @@ class Attempts:
                 in_batch=in_batch,
                 finished_only=is_named_kind(share.kind),
                 shared_paths=self.shared_paths,
+                inode=self.held_inodes.get(name),
             ),
             expected=self._expectation(name, signature),
             earlier=earlier,
@@ -296,9 +300,9 @@ class Attempts:
     def _note(self, name: str, signature: Signature, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen, kind = self.settling.seen[name], KINDS[self.share.kind]
-        if self.settling.is_database(name) and not isinstance(outcome, OnlyACopy):
+        if self.settling.is_database(name) and not isinstance(outcome, OnlyACopy | Replaced):
             _pace(self.settling.pacers.setdefault(name, SnapshotPacer()), outcome, started)
-        if isinstance(outcome, PassNotDue):
+        if isinstance(outcome, PassNotDue | Replaced):
             seen.busy = False
             return  # Nothing was tried, so a flush still has its attempt.
         seen.tried_at, seen.content = started, None

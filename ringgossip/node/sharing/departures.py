@@ -1,353 +1,364 @@
 """Publish the last games of a file that is moved out of its shared folder, or deleted, between two versions.
 
-The files that changed last, and their WALs, are held by `O_PATH` descriptors (open(2)). Closing one drops no
-POSIX lock of this process, and `/proc` leads from it to the file, wherever that is now. The scan that misses
-a file publishes it once more, before a new file of its name, and closes the descriptors. So a deleted file
-keeps its space only for one scan and one snapshot. Files on NFS are not held: it would keep a deleted one
-under a hidden name, and its folder could not be removed.
+A file that was held (`followed_files.py`) is published once more, before any new file of its name, and is
+then closed. So a deleted file keeps its space only until its last snapshot. Whatever cannot be published goes
+on the list of `unsent_games.py`, for which a drain fails:
 
-If the file cannot be read safely, `status` names it, and a drain fails while it is where it was moved to. If
-it was not held, nothing shows what was written after the last scan, or whether the file still exists. Then a
-drain fails until it is back, or a new file of its name continues it. If all that the scans saw of such a file
-was published, it is only in doubt: that is what an ordinary clean-up looks like, so a stop merely warns.
+| a file that has left | is listed |
+|---|---|
+| was held | if that last attempt fails |
+| was not held | if a scan or an event has shown a write that was not published |
+| the same, and a write would have had no event | as *in doubt*, if it had changed in the last hour |
+| was being written when the peer crashed, and is gone at its start | as in doubt |
 """
 
-import resource
-import stat
-from collections.abc import Collection, Iterable, Iterator
+import os
+from collections import deque
+from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import partial
-from heapq import nlargest
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
-from ringgossip._base.bounded import put_newest
-from ringgossip._base.clock import monotonic
+from ringgossip._base import clock
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import Descent, descent
-from ringgossip.content.names import check_artifact_name
-from ringgossip.content.record import Record
-from ringgossip.errors import ArtifactRefused
+from ringgossip.content.record import ArtifactKey, unpack_record
+from ringgossip.errors import ArtifactRefused, PeerGone, StoreError
+from ringgossip.folders.sharing.reading import Reading
+from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.node.sharing.open_handles import Held, inode_at
-from ringgossip.node.sharing.selection import selection_of
-from ringgossip.node.sharing.stray_wals import HeldWal
-from ringgossip.problems import Problem, problem
-from ringgossip.storage.published.originals import can_find_writers
+from ringgossip.node.sharing.folder_events import FolderEvents
+from ringgossip.node.sharing.followed_files import Change, Fate, FollowedFiles, GameFile
+from ringgossip.node.sharing.last_writes import LastWrites
+from ringgossip.node.sharing.open_handles import inode_at
+from ringgossip.node.sharing.stray_wals import can_be_read_with, has_lost_wal
+from ringgossip.node.sharing.unsent_games import UnsentGames, warning_of
+from ringgossip.storage.index.unsent_rows import UnsentFile
 
-_MIN_FILES: Final = 64  # The files that changed last are followed, however long ago that was.
-# Further ones are followed for this long after a change, because a large machine has a writer on each core.
-_ACTIVE_SECONDS: Final = 3600.0
-_MAX_FILES: Final = 512  # Each whole scan checks each of them.
-_DESCRIPTORS_PER_FILE: Final = 8  # A file takes two, and together they may take a quarter of our limit.
-_MAX_WARNINGS: Final = 20
-_WARNING_SECONDS: Final = 86400.0  # for a file that cannot come back
+_TASKS: Final = 4  # They leave threads for the files that are still in the folder.
+_TRIES: Final = 3  # A deleted file must free its space soon, also on a disk that is too full for a snapshot.
+_RETRY_SECONDS: Final = 2.0
+# A program may rename new files over one name faster than we publish them. Each would keep its space.
+_MAX_WAITING: Final = 3  # files of one name
+_BRIEF_SECONDS: Final = 5.0  # A file that has existed for less than this may be skipped in silence.
+_REVIEW_SECONDS: Final = 2.0
+_FLUSH_POLL: Final = 0.05
 
-
-@dataclass(slots=True)
-class _GameFile:
-    """A file of games, as of the last scan that found it."""
-
-    inode: int
-    signature: Signature
-    main: Held | None
-    wal: HeldWal | None
-    changed_at: float = field(default_factory=monotonic)  # when a scan noticed that
-    done: Signature | None = None  # `Seen.done`, from an attempt that still found the file
-    version: Record | None = None  # of its name, from before that scan
-
-    def state(self) -> Signature:
-        """Return the signature that a scan would find now."""
-        if self.main is None:
-            return self.signature
-        return self.main.state() if self.wal is None else self.main.state().with_wal(self.wal.state())
-
-
-class _Fate(Enum):
-    STAYS = auto()  # It is in the folder, perhaps under a name that no scan has found yet.
-    CONTINUED = auto()  # Another name or file in the folder carries its games on.
-    LEFT = auto()
+_INTERRUPTED: Final = "the peer had no time to publish it"
+_NOT_HELD: Final = "the peer follows only the files of the last hour, as far as `ulimit -Hn` allows"
+_NOT_RUNNING: Final = "the peer was not running"
 
 
 class _Departure(NamedTuple):
-    name: str
-    state: Signature
-    done: Signature | None
-    inode: int
-    location: Path | None = None
-    readable_at: Path | None = None
-    obstacle: str = ""
-    is_followed: bool = True
-    is_in_doubt: bool = False  # It was not followed, and its last known state was published.
-    version: Record | None = None
+    file: GameFile
+    entry: UnsentFile  # on the list, until the file is published
+
+
+class _Whereabouts(NamedTuple):
+    """How to read a held file now."""
+
+    moved_to: Path | None  # None if it was deleted
+    reading: Reading | None = None
+    obstacle: str = ""  # if it cannot be read safely
+    wal: Path | None = None  # if that has stayed behind
 
 
 class Departures:
     """Follows the files of one `share:` entry of games out of their folder."""
 
-    def __init__(self, attempts: Attempts) -> None:
+    def __init__(self, attempts: Attempts, engine: Engine, unsent: UnsentGames) -> None:
+        self.files = FollowedFiles(attempts)
         self._attempts = attempts
+        self._engine = engine
+        self._unsent = unsent
+        self._settling = attempts.settling
         self._listed = attempts.records.listed
-        self._folder = attempts.share.folder
-        self._selection = selection_of(attempts.share)
-        self._found: dict[str, Signature] = {}
-        self._files: dict[str, _GameFile] = {}  # the one that changed last is last
-        self._max_files = _max_files()
-        self._leaving: list[_GameFile] = []
-        self._departures: list[tuple[_Departure, _GameFile]] = []
-        self._unpublished: dict[_Departure, float] = {}  # with the time of the failure
+        self._folder = attempts.share.folder.absolute()
+        self._writes = LastWrites(lambda name: name in self.files.found)
+        self._events: FolderEvents | None = None
+        self._active: dict[str, int] = {}  # the inodes of our rows in `active_games`
+        self._waiting: dict[str, deque[_Departure]] = {}  # by name; the first may be being published
+        self._ready: deque[str] = deque()  # those of these names that no task has taken
+        self._free_tasks = _TASKS
+        self._review_at = 0.0
 
-    def scanned(self, found: dict[str, Signature], examined: Collection[str] | None = None) -> None:
-        """Note the files that have left, and hold those that have changed. Blocks.
+    def listen_to(self, events: FolderEvents) -> None:
+        """Use the events of a folder that reports all writes."""
+        self._events = events
+        events.mask_listeners.append(self._writes.on_event)
 
-        A partial scan passes the names that it has `examined`.
-        """
-        empty = self._attempts.scanner.odd.empty
-        files = (
-            self._states_of_empty(empty if examined is None else filter(empty.__contains__, examined)) | found
+    async def restore(self) -> None:
+        """Expect the files that programs were writing when the last run ended without a stop."""
+        with suppress(StoreError):
+            read = partial(self._engine.store.unsent_rows.active_below, self._folder)
+            states = await self._engine.pools.index.call(read)
+            selects = self._attempts.scanner.selection.selects
+            states = {name: state for name, state in states.items() if selects(name)}
+            self.files.restore(states, _NOT_RUNNING)
+            self._active = {name: state.inode for name, state in states.items()}
+
+    # --- judging a scan ---------------------------------------------------------------------------
+
+    def begin_scan(self) -> None:
+        """Note that a scan begins."""
+        self._writes.begin_scan()
+
+    async def scanned(self, examined: Iterable[str], nursery: trio.Nursery) -> None:
+        """Act on what a scan has found, before `Settling` does."""
+        if self._events is not None:
+            self._events.read()  # The scan may have missed a file whose events are still queued.
+        findings = self.files.take()
+        closing = [change.file for change in findings.changes if not self._judge(change)]
+        self._writes.end_scan(examined)
+        self._note_followed(findings.followed, findings.released)
+        while self._ready and self._free_tasks:
+            self._free_tasks -= 1
+            nursery.start_soon(self._publish_waiting, self._ready.popleft())
+        if held := [file for file in closing if file.main is not None]:
+            await self._attempts.workers.call(partial(_release, held))
+        if self._unsent and trio.current_time() >= self._review_at:
+            await self._review()
+
+    def _judge(self, change: Change) -> bool:
+        """List a file that has left with unsent writes; return whether it is going to be published."""
+        if change.file.main is None:
+            self._judge_unheld(change)
+            return False
+        if self._is_published(change) or self._is_offloaded(change):
+            return False
+        waiting = self._waiting.get(change.name, ())
+        if len(waiting) >= _MAX_WAITING:
+            if clock.monotonic() >= change.file.found_at + _BRIEF_SECONDS:
+                self._give_up(self._entry(change, "files of its name were replaced too quickly"))
+            return False
+        entry = self._entry(change, _INTERRUPTED)
+        self._unsent.being_sent.add(entry.key)
+        self._unsent.add(entry)
+        if not waiting:
+            self._ready.append(change.name)
+        self._waiting.setdefault(change.name, deque()).append(_Departure(change.file, entry))
+        self._settling.departing.add(change.name)
+        return True
+
+    def _judge_unheld(self, change: Change) -> None:
+        name, file, fate = change.name, change.file, change.fate
+        removal = self._writes.removal_of(name)
+        # A new file often gets the inode of the one that was deleted just before.
+        has_shrunk = name in self.files.found and self.files.found[name].size < change.state.size
+        is_other_file = removal.was_deleted or (file.blind_spot == _NOT_RUNNING and has_shrunk)
+        if fate is Fate.DELIVERED or not (fate is Fate.LEFT or is_other_file):
+            return
+        if self._is_offloaded(change) or (name in self._settling.refused and self._listed(name) is None):
+            return
+        has_missed_events = self._events is not None and file.event_gaps not in (None, self._events.gaps)
+        blind_spot = file.blind_spot or ("the kernel has dropped events" if has_missed_events else "")
+        if removal.was_written or not self._is_published(change):
+            self._give_up(self._entry(change, file.blind_spot or _NOT_HELD))
+        elif blind_spot:
+            self._give_up(msgspec.structs.replace(self._entry(change, blind_spot), is_in_doubt=True))
+
+    def _entry(self, change: Change, obstacle: str) -> UnsentFile:
+        # Without a hold, an attempt may have published the next file of this name already.
+        has_next_file = change.file.main is None and change.name in self.files.found
+        version = change.file.version if has_next_file else self._listed(change.name)
+        return UnsentFile(
+            os.fsencode(self._folder / change.name),
+            change.state._replace(inode=change.file.inode).pack(),
+            obstacle,
+            moved_to=os.fsencode(change.moved_to or ""),
+            version=b"" if version is None else version.packed,
         )
-        changed = [name for name in files if files[name] != self._found.get(name)]
-        for name in [name for name in (self._found if examined is None else examined) if name not in files]:
-            self._found.pop(name, None)
-        self._found.update(files)
-        for name in self._names_to_check(examined):
-            file = self._files[name]
-            seen = self._attempts.settling.seen.get(name)
-            done = None if seen is None else seen.done
-            fate = self._fate(name, file, changed)
-            if fate is _Fate.STAYS:
-                file.done = done
-                continue
-            del self._files[name]
-            if fate is _Fate.LEFT:
-                self._leaving.append(file)
-                self._departures.append((self._departure(name, file), file))
-            else:
-                self._note_stray_wal(name, file)
-        self._attempts.stray_wals.scanned(self._attempts.scanner.top, found)
-        files.update(found)
-        for name in reversed(nlargest(self._max_files, changed, key=lambda name: files[name].mtime)):
-            with suppress(OSError):
-                self._follow(name, files[name])
-        self._release_idle_files()
-        self._unpublished = {
-            departure: at
-            for departure, at in self._unpublished.items()
-            if departure.location is None or inode_at(departure.location) == departure.inode
-            if departure.is_followed or not self._is_back(departure)
-        }
 
-    def _names_to_check(self, examined: Collection[str] | None) -> list[str]:
-        """Return the followed files that may have left. A partial scan must not cost a call for each."""
-        names = list(self._files)
-        if examined is None:
-            return names
-        earlier = set(names[:-_MIN_FILES]).intersection(examined)
-        return [*sorted(earlier), *names[-_MIN_FILES:]]
+    def _give_up(self, entry: UnsentFile) -> None:
+        self._unsent.add(entry)
+        name = os.path.relpath(os.fsdecode(entry.path), self._folder)
+        if not (entry.is_in_doubt and name in self.files.found):  # The next version may well continue it.
+            log.warning("%s", warning_of([entry]).text)
 
-    def _release_idle_files(self) -> None:
-        active_since = monotonic() - _ACTIVE_SECONDS
-        for name in list(self._files)[:-_MIN_FILES]:
-            if self._files[name].changed_at >= active_since:
-                return
-            del self._files[name]
-
-    def _is_back(self, departure: _Departure) -> bool:
-        """The next file may get the inode of one that was moved to another disk, but begins smaller."""
-        same = (file for file in self._files.values() if file.inode == departure.inode)
-        return any(file.signature.size >= departure.state.size for file in same)
-
-    def _states_of_empty(self, names: Iterable[str]) -> dict[str, Signature]:
-        """A writer that buffers may fill its file only when it closes it, just before the move."""
-        files = {}
-        for name in names:
-            with suppress(OSError):
-                files[name] = Signature.of((self._folder / name).lstat())
-        return files
-
-    def _note_stray_wal(self, name: str, file: _GameFile) -> None:
-        if file.main is not None and (wal := self._hold_wal(name, file.inode) or file.wal) is not None:
-            self._attempts.stray_wals.renamed(file.main, wal, file.signature)
-
-    def _follow(self, name: str, signature: Signature) -> None:
-        path = self._folder / name
-        found = path.lstat()
-        if stat.S_ISREG(found.st_mode) and not self._is_delivered(name):
-            inode = Signature.of(found).inode
-            before = self._files.get(name)
-            known = before if before is not None and before.inode == inode else None
-            main = self._hold(path, Held) if known is None else known.main
-            wal = self._attempts.stray_wals.by_name.get(name) or self._hold_wal(name, inode)
-            if known is not None and inode_at(path) != inode:
-                wal = wal or known.wal  # It has left just now, perhaps while it was open.
-            if main is None or main.inode == inode:  # Otherwise the name was reused just now.
-                put_newest(self._files, name, _GameFile(inode, signature, main, wal), self._max_files)
-
-    def _hold_wal(self, name: str, inode: int) -> HeldWal | None:
-        """Hold the WAL of a name, unless it may belong to another database than `inode`.
-
-        A worker may rename its database and begin the next between any two of our calls. The next one exists
-        before its WAL does, so the name is checked after the WAL is held.
-        """
-        wal = self._hold(self._folder / f"{name}-wal", HeldWal)
-        return wal if inode_at(self._folder / name) in (inode, None) else None
-
-    def _hold[H: Held](self, path: Path, kind: type[H]) -> H | None:
-        with suppress(OSError, ArtifactRefused, AttributeError):  # Only Linux has `O_PATH`.
-            held = kind(self._folder, path)
-            return held if held.is_usable else None
-        return None
-
-    def _is_delivered(self, name: str) -> bool:
-        return self._attempts.deliveries.knows(self._attempts.scanner.top / name)
-
-    def _fate(self, name: str, file: _GameFile, changed: list[str]) -> _Fate:
-        if inode_at(f"{self._folder}/{name}") == file.inode:  # Each scan asks this of each file.
-            return _Fate.STAYS
-        if self._is_delivered(name):
-            return _Fate.CONTINUED  # Its author publishes it.
-        if any(inode_at(self._folder / other) == file.inode for other in changed):
-            return _Fate.CONTINUED  # See `renamed_games.py`.
-        location = None if file.main is None else file.main.location()
-        if location is not None:
-            return _Fate.STAYS if self._is_shared(location) else _Fate.LEFT
-        with suppress(OSError):
-            if file.main is not None and (self._folder / name).stat().st_size >= file.state().size:
-                return _Fate.CONTINUED  # Its writer saves by renaming a new file over it.
-        return _Fate.LEFT
-
-    def _is_shared(self, path: Path) -> bool:
-        top = self._attempts.scanner.top
-        if not path.is_relative_to(top):
-            return False
-        name = str(path.relative_to(top))
-        is_selected = self._selection.matches(name) and not self._selection.ignores_any(name)
-        return is_selected and not check_artifact_name(name)
-
-    def _departure(self, name: str, file: _GameFile) -> _Departure:
-        departure = _Departure(name, file.state(), file.done, file.inode)
-        if file.main is None or not file.main.is_usable:
-            return departure._replace(obstacle="this disk or system cannot follow a file", is_followed=False)
-        location = file.main.location()
-        departure = departure._replace(location=location)
-        if file.wal is None:
-            file.wal = self._hold_wal(name, file.inode)  # It may have come after the last scan.
-            departure = departure._replace(state=file.state())
-        if file.wal is not None and _has_lost_wal(file.main, file.wal):
-            return departure._replace(obstacle="it was separated from its -wal file")
-        return departure._replace(readable_at=location or file.main.path)
-
-    async def publish(self) -> None:
-        """Publish the files that the last scan has missed, and let them go."""
-        for name, file in self._files.items():
-            file.version = self._listed(name)
-        self._unpublished = self._unresolved()
-        while self._departures:
-            failed = await self._publish(*self._departures.pop(0))
-            if failed is not None:
-                put_newest(self._unpublished, failed, trio.current_time(), _MAX_WARNINGS)
-                if failed.is_followed or failed.name not in self._found:
-                    log.warning("%s", self._problem(failed).text)
-        if self._leaving:
-            await self._attempts.workers.call(self._leaving.clear)
-
-    async def _publish(self, departure: _Departure, file: _GameFile) -> _Departure | None:
-        """Return the departure with its obstacle, if there is one."""
-        is_published = self._is_published(departure)
-        if (is_published and departure.is_followed) or self._is_offloaded(departure):
-            return None
-        while departure.readable_at is not None:
-            obstacle = await self._attempts.publish_departed(departure.name, departure.readable_at)
-            if not obstacle:
-                return None
-            # It may have been moved again since the scan, or compressed and deleted.
-            current = await self._attempts.workers.call(partial(self._departure, departure.name, file))
-            if current.location == departure.location:
-                return departure._replace(obstacle=obstacle)
-            departure = current
-        version = file.version or self._listed(departure.name)
-        return departure._replace(version=version, is_in_doubt=is_published)
-
-    def _unresolved(self) -> dict[_Departure, float]:
-        return {gone: at for gone, at in self._unpublished.items() if not self._is_continued(gone, at)}
-
-    def _is_continued(self, gone: _Departure, at: float) -> bool:
-        """A writer may save by renaming a new file over the last. Without a hold, only content shows it."""
-        seen, later = self._attempts.settling.seen.get(gone.name), self._listed(gone.name)
-        if gone.is_followed or gone.version is None or later is None or seen is None or seen.done_at < at:
-            return False
-        return seen.content is not None and descent(gone.version, later) is Descent.CONTINUES
-
-    def _is_published(self, departure: _Departure) -> bool:
+    def _is_published(self, change: Change) -> bool:
         """Return whether the file's last known state needs no attempt."""
-        attempts, state = self._attempts, departure.state
         # If the name has another file now, the last attempt may have read that one.
-        seen = None if departure.name in self._found else attempts.settling.seen.get(departure.name)
+        seen = None if change.name in self.files.found else self._settling.seen.get(change.name)
         published = seen.done if seen is not None and seen.content is not None else None
-        return not state.size or any(map(state.same_file, filter(None, (published, departure.done))))
+        states = filter(None, (published, change.file.done))
+        return not change.state.size or any(map(change.state.same_file, states))
 
-    def _is_offloaded(self, departure: _Departure) -> bool:
+    def _is_offloaded(self, change: Change) -> bool:
         """Return whether `offload` has removed the file, which publishes it first."""
-        record = self._listed(departure.name)
-        return (
-            record is not None
-            and record.attrs.has_offloaded_games
-            and record.attrs.modified_ns >= departure.state.mtime
-        )
+        record = self._listed(change.name)
+        if record is None or not record.attrs.has_offloaded_games:
+            return False
+        is_without_file = self._engine.core.query.is_detached(record.key)
+        return is_without_file and record.attrs.modified_ns >= change.state.mtime
+
+    def _note_followed(self, followed: dict[str, GameFile], released: Collection[str]) -> None:
+        """Tell the attempts which files they may read, and store which are being written."""
+        inodes = self._attempts.held_inodes
+        states: dict[str, Signature | None] = {name: None for name in released if name in self._active}
+        for name in released:
+            inodes.pop(name, None)
+            self._active.pop(name, None)
+        for name, file in followed.items():
+            file.version = self._listed(name)
+            file.event_gaps = self._events.gaps if self._events is not None and file.is_active else None
+            inodes.pop(name, None)
+            if file.main is not None:
+                inodes[name] = file.inode
+            if file.is_active and self._active.get(name) != file.inode:
+                self._active[name] = file.inode
+                states[name] = file.signature._replace(inode=file.inode)
+            elif not file.is_active and self._active.pop(name, None) is not None:
+                states[name] = None
+        self._store_active(states)
+
+    def _store_active(self, states: dict[str, Signature | None]) -> None:
+        if states:
+            write = partial(self._engine.store.unsent_rows.change_active, self._folder, states)
+            self._engine.pools.index.submit(write, lambda _: None, lambda _: None)
+
+    def note_stop(self) -> None:
+        """Let the next start take the published files for finished, unless a program has them open.
+
+        The user has stopped the peer on purpose, and may well clean up before starting it again.
+        """
+        finished = [name for name in self._active if self._is_finished(name)]
+        for name in finished:
+            del self._active[name]
+        self._store_active(dict.fromkeys(finished))
+
+    def _is_finished(self, name: str) -> bool:
+        seen, file = self._settling.seen.get(name), self.files.files.get(name)
+        if seen is None or file is None:
+            return True  # It is empty.
+        is_open = (file.wal is not None and file.wal_size > 0) or seen.is_in_doubt
+        return not is_open and (seen.done == seen.signature or self._settling.is_flushed(name))
+
+    # --- publishing -------------------------------------------------------------------------------
+
+    async def _publish_waiting(self, name: str) -> None:
+        """Publish the files of one name in order, and go on with further names."""
+        while True:
+            waiting = self._waiting[name]
+            while waiting:
+                await self._publish(name, waiting[0])
+                waiting.popleft()
+            del self._waiting[name]
+            self._settling.departing.discard(name)
+            if not self._ready:
+                self._free_tasks += 1
+                return
+            name = self._ready.popleft()
+
+    async def _publish(self, name: str, departure: _Departure) -> None:
+        file, entry = departure
+        try:
+            obstacle, found = await self._attempt(name, file)
+        except PeerGone:
+            return  # It stays on the list.
+        self._unsent.being_sent.discard(entry.key)
+        if obstacle:
+            moved_to, wal = os.fsencode(found.moved_to or ""), os.fsencode(found.wal or "")
+            self._give_up(msgspec.structs.replace(entry, obstacle=obstacle, moved_to=moved_to, wal=wal))
+        else:
+            self._unsent.remove([entry])
+        await self._attempts.workers.call(file.release)
+
+    async def _attempt(self, name: str, file: GameFile) -> tuple[str, _Whereabouts]:
+        """Return why a file's games are not published, if they are not, and where it is."""
+        locate = partial(self._attempts.workers.call, partial(_whereabouts, file))
+        found, tries = await locate(), 0
+        while found.reading is not None:
+            error = await self._attempts.publish_departed(name, found.reading)
+            if error is None:
+                return "", found
+            before, found = found, await locate()
+            if found != before:
+                continue  # It was moved again since the scan, or compressed and deleted.
+            obstacle = str(error).replace(found.reading.moved_to, "it") if found.reading else ""
+            if isinstance(error, ArtifactRefused) and self._listed(name) is None and file.wal is None:
+                log.info("%s has left, and was never published: %s", self._folder / name, obstacle)
+                return "", found  # It was no file of games.
+            if isinstance(error, ArtifactRefused) or (tries := tries + 1) == _TRIES:
+                return obstacle, found
+            await trio.sleep(_RETRY_SECONDS)
+        return found.obstacle, found
+
+    async def flush(self) -> None:
+        """Wait until the files that have left by now are published or given up, and update the list."""
+        keys = [departure.entry.key for waiting in self._waiting.values() for departure in waiting]
+        while keys:
+            if keys[-1] in self._unsent.being_sent:
+                await trio.sleep(_FLUSH_POLL)
+            else:
+                keys.pop()
+        await self._review()
 
     def close(self) -> None:
-        """Release all files."""
-        self._attempts.stray_wals.close()
-        self._files, self._leaving, self._departures, self._found = {}, [], [], {}
+        """Release all files. Those that still wait stay on the list."""
+        for waiting in self._waiting.values():
+            self._unsent.being_sent.difference_update(departure.entry.key for departure in waiting)
+        self.files.close()
+        self._attempts.held_inodes.clear()
+        self._settling.departing.clear()
+        self._waiting, self._ready, self._free_tasks = {}, deque(), _TASKS
 
-    def stranded(self) -> list[Path]:
-        """Return the moved files whose last games would be lost with this machine."""
-        left = (gone for gone in self._unresolved() if gone.location or not gone.is_followed)
-        return [gone.location or self._folder / gone.name for gone in left if not gone.is_in_doubt]
+    # --- files that come back ---------------------------------------------------------------------
 
-    def in_doubt(self) -> list[Path]:
-        """Return the files that may have got more games between the last scan and their departure."""
-        return [self._folder / gone.name for gone in self._unresolved() if gone.is_in_doubt]
+    async def _review(self) -> None:
+        """Take the files off the list whose games a later version has."""
+        self._review_at = trio.current_time() + _REVIEW_SECONDS
+        listed = self._unsent.below(self._folder)
+        back = [entry for name, entry, added_at in listed if self._is_back(name, entry, added_at)]
+        if back:
+            self._unsent.remove(await self._attempts.workers.call(partial(_with_their_wals, back)))
 
-    def problems(self) -> Iterator[Problem]:
-        """Yield a warning for each file that left with changes which could not be published."""
-        for departure, at in self._unresolved().items():
-            if departure.location or not departure.is_followed or trio.current_time() < at + _WARNING_SECONDS:
-                yield self._problem(departure)
-
-    def _problem(self, departure: _Departure) -> Problem:
-        if not departure.is_followed:
-            advice = "; next time, use `ringgossip offload`" if can_find_writers() else ""
-            return problem(
-                "games_in_doubt" if departure.is_in_doubt else "not_published",
-                f"{self._folder / departure.name} is gone, perhaps with unsent games: {departure.obstacle}",
-                f"put it back, or restart the peer to give it up{advice}",
-            )
-        how = "was removed" if departure.location is None else f"was moved to {departure.location}"
-        return problem(
-            "not_published",
-            f"{self._folder / departure.name} {how} before its last changes were published: "
-            f"{departure.obstacle}",
-            "put it back if you still have it; next time, close it and remove it with `ringgossip offload`",
-        )
-
-
-def _max_files() -> int:
-    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if allowed == resource.RLIM_INFINITY:
-        return _MAX_FILES
-    return max(_MIN_FILES, min(_MAX_FILES, allowed // _DESCRIPTORS_PER_FILE))
+    def _is_back(self, name: str, entry: UnsentFile, added_at: float) -> bool:
+        """Return whether a file was put back or renamed, or its writer has renamed a longer one over it."""
+        core = self._engine.core
+        later = core.query.record(ArtifactKey(self._attempts.share.kind, core.name, name))
+        if later is None:
+            return False
+        if later.attrs.renamed:
+            return bool(entry.version) and later.sequence > unpack_record(entry.version).sequence
+        seen = self._settling.seen.get(name)
+        if seen is None or seen.content is None or seen.done_at < added_at:
+            return False
+        if not entry.version:
+            is_same_file = self._attempts.held_inodes.get(name) == Signature.unpack(entry.state).inode
+            return is_same_file and bool(entry.moved_to)
+        version = unpack_record(entry.version)
+        has_the_writes = entry.is_in_doubt or later.root != version.root
+        return has_the_writes and descent(version, later) is Descent.CONTINUES
 
 
-def _has_lost_wal(main: Held, wal: Held) -> bool:
-    """Return whether the WAL may have commits that cannot be read with the main file."""
-    if not wal.state().size:
-        return False
-    if wal.location() is not None:
-        return wal.location() != Path(f"{main.location()}-wal")
-    return wal.state().mtime > main.state().mtime  # SQLite checkpoints before it deletes a WAL.
+def _whereabouts(file: GameFile) -> _Whereabouts:
+    """Blocks."""
+    main, wal = file.main, file.wal
+    if main is None or not main.is_usable:
+        return _Whereabouts(None, obstacle="this disk or system cannot follow a file")
+    moved_to = main.location()
+    reading = Reading(moved_to=str(moved_to or main.path))
+    if wal is None or not has_lost_wal(main, wal):
+        return _Whereabouts(moved_to, reading)
+    if can_be_read_with(main, wal, file.signature):
+        return _Whereabouts(moved_to, reading._replace(stray_wal=str(wal.path)), wal=wal.location())
+    return _Whereabouts(moved_to, obstacle="it was separated from its -wal file", wal=wal.location())
+
+
+def _with_their_wals(entries: list[UnsentFile]) -> list[UnsentFile]:
+    """Leave out the databases whose WALs are still elsewhere, with their last games. Blocks."""
+    return [
+        entry
+        for entry in entries
+        if entry.wal in (b"", entry.path + b"-wal") or inode_at(os.fsdecode(entry.wal)) is None
+    ]
+
+
+def _release(files: list[GameFile]) -> None:
+    for file in files:
+        file.release()

@@ -6,7 +6,7 @@ mapping, through a hard link in another folder, and by other machines, so their 
 
 import errno
 import os
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -73,6 +73,7 @@ class FolderEvents:
     def __init__(self, mask: int, budget: WatchBudget | None = None) -> None:
         self.listeners: list[Callable[[str, bool], None]] = []  # get a path, and whether it was just saved
         self.mask_listeners: list[Callable[[str, int], None]] = []  # get a path, and inotify's mask
+        self.gaps = 0  # how often events were lost
         self._reported_mask = mask | inotify.IGNORED  # The kernel sends that unasked when a watch ends.
         self._mask = mask
         self._touches: list[Touches] = []
@@ -139,10 +140,15 @@ class FolderEvents:
             data = b"" if self._fd is None else os.read(self._fd, _READ_BYTES)
         except BlockingIOError:
             return
-        masks: dict[tuple[int, bytes], int] = {}
+        # The events of a name are merged, up to each removal: the later ones are about another file.
+        masks: dict[tuple[int, bytes, int], int] = {}
+        removals: Counter[tuple[int, bytes]] = Counter()
         for descriptor, mask, name in inotify.parse_events(data):
-            masks[descriptor, name] = mask | masks.get((descriptor, name), 0)
-        for (descriptor, name), mask in masks.items():
+            file = descriptor, name, removals[descriptor, name]
+            masks[file] = mask | masks.get(file, 0)
+            if mask & inotify.REMOVED:
+                removals[descriptor, name] += 1
+        for (descriptor, name, _), mask in masks.items():
             if mask & inotify.OVERFLOW or len(self._paths) >= _MAX_PATHS:
                 self._on_events_lost()
             elif (folder := self._folders.get(descriptor)) is not None:
@@ -150,6 +156,7 @@ class FolderEvents:
 
     def _on_events_lost(self) -> None:
         self._has_gaps = True
+        self.gaps += 1
         self._report("", is_save=False)
         for touches in self._touches:
             touches.on_events_lost()

@@ -1,13 +1,24 @@
 """Keep a user's file reachable after it is renamed or deleted, by an `O_PATH` descriptor (open(2))."""
 
 import os
+import resource
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.storage.files.disk import open_inside
 from ringgossip.storage.files.openers import is_nfs
+
+_SHARE: Final = 4  # Held files may take a quarter of our descriptors; links and stored files need the rest.
+_open: set[int] = set()  # the descriptors of all `Held` files of this process
+
+
+def has_spare_descriptors() -> bool:
+    """Return whether a further database and its WAL may be held."""
+    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return allowed == resource.RLIM_INFINITY or len(_open) + 2 <= allowed // _SHARE
 
 
 class Held:
@@ -17,6 +28,7 @@ class Held:
 
     def __init__(self, top: Path, path: Path) -> None:
         self._fd = open_inside(top, path, os.O_PATH | os.O_CLOEXEC)
+        _open.add(self._fd)
         self.path = Path(f"/proc/{os.getpid()}/fd/{self._fd}")  # The snapshot helper can open it too.
         self._first = Signature.of(os.fstat(self._fd))
         self.inode = self._first.inode
@@ -38,8 +50,9 @@ class Held:
             return path if inode_at(path) == self.state().inode else None
         return None
 
-    def __del__(self, close: Callable[[int], None] = os.close) -> None:
+    def __del__(self, close: Callable[[int], None] = os.close, held: set[int] = _open) -> None:
         if self._fd >= 0:
+            held.discard(self._fd)
             close(self._fd)
 
 

@@ -262,7 +262,10 @@ class RenamedGames:
         return ready
 
     def _is_being_published(self, name: str) -> bool:
-        return any(name in entry.seen and entry.seen[name].busy for entry in self._entries.values())
+        entries = self._entries.values()
+        if any(name in entry.departing for entry in entries):
+            return True
+        return any(name in entry.seen and entry.seen[name].busy for entry in entries)
 
     def _give_up(self, searches: list[tuple[_RenameSearch, Loss]], published_until: float) -> None:
         """Take those files as deleted for which all possible successors have been tried."""

@@ -19,8 +19,8 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.sharing.folder_events import SAVES, FolderEvents, Reported
+from ringgossip.node.sharing.followed_files import FollowedFiles
 from ringgossip.node.sharing.tree import Tree
 
 _MAX_SCAN_DUTY: Final = 0.1  # of the time; scanning 100,000 files is slow
@@ -86,10 +86,10 @@ class DutyCycle:
 class WholeScans:
     """Lists the whole folder each time. Events only cover the folders where the last saves were."""
 
-    def __init__(self, attempts: Attempts, departures: Departures) -> None:
+    def __init__(self, attempts: Attempts, followed: FollowedFiles) -> None:
         self.events = FolderEvents(SAVES)
         self._attempts = attempts
-        self._departures = departures
+        self._followed = followed
         self._judges_touches = judges_touches(attempts.share)
         self._latest_folders: list[str] = []
         self._duty = DutyCycle(_MAX_SCAN_DUTY, last_seconds=math.inf)
@@ -129,8 +129,8 @@ class WholeScans:
             scan.error = error
         if self._judges_touches:
             self._latest_folders = scanner.latest_folders(scan.found, _MAX_FOLDERS_FOR_TOUCHES)
-        if _follows_departures(share):  # also after an error: the whole folder may have been moved
-            self._departures.scanned(scan.found)
+        if follows_departures(share):  # also after an error: the whole folder may have been moved
+            self._followed.scanned(scan.found)
         scan.cooldown = self._duty.cooldown(began)
         return scan
 
@@ -139,11 +139,11 @@ class PartialScans:
     """Examines what a `Tree` reports, and the files that are still undecided. `wake` asks for a scan."""
 
     def __init__(
-        self, attempts: Attempts, departures: Departures, tree: Tree, wake: Callable[[], None]
+        self, attempts: Attempts, followed: FollowedFiles, tree: Tree, wake: Callable[[], None]
     ) -> None:
         self.events = tree.events
         self._attempts = attempts
-        self._departures = departures
+        self._followed = followed
         self._tree = tree
         self._subscription = tree.subscribe(attempts.scanner.selection)
         self._subscription.wake = wake
@@ -197,10 +197,11 @@ class PartialScans:
         scan.found, scan.skipped, scan.gone = attempts.scanner.examine(tree.listing, names, seen)
         if attempts.share.sends_saves:
             scan.cooldown = self._duty.cooldown(began)
-        if _follows_departures(attempts.share):
-            self._departures.scanned(scan.found, names)
+        if follows_departures(attempts.share):
+            self._followed.scanned(scan.found, names, tree.listing.has_events)
         return scan
 
 
-def _follows_departures(share: ShareFolder) -> bool:
+def follows_departures(share: ShareFolder) -> bool:
+    """Return whether an entry publishes the last games of the files that leave its folder."""
     return KINDS[share.kind].has_games and not share.as_

@@ -41,6 +41,7 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.tree import Tree
 from ringgossip.node.sharing.unmatched import warn_of_unshared
+from ringgossip.node.sharing.unsent_games import UnsentGames
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
 
@@ -60,6 +61,7 @@ class Shares:
         self._deliveries = deliveries
         self.skipped = Skipped()  # the files in shared folders that are not published
         self.dropped = DroppedFolders(engine)
+        self.unsent = UnsentGames(engine)
         self.started = trio.Event()  # until then, `folders` is empty
         self._names: dict[ShareFolder, SharedNames] = {}
         self._folders: dict[ShareFolder, SharedFolder] = {}
@@ -80,12 +82,12 @@ class Shares:
 
     def problems(self) -> list[Problem]:
         """Return the problems of all entries, for `status`."""
-        found = [*self.dropped.problems(), *self.skipped.problems()]
+        found = [*self.dropped.problems(), *self.skipped.problems(), *self.unsent.problems()]
         for share, folder in self._folders.items():
             names = self._names[share]
             outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
             # After a restart, a file that was rolled back is a leftover too.
-            found += [*folder.departures.problems(), *dict.fromkeys(outdated), *names.mirror.problems()]
+            found += [*dict.fromkeys(outdated), *names.mirror.problems()]
             if folder.attempts.copies is not None:
                 found += folder.attempts.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)
@@ -166,7 +168,14 @@ class Shares:
         with trio.move_on_at(check_by), suppress(OperationFailed):
             if await written.flush(check_by):
                 unpublished = await flush_all(folders, deadline)
-        return unpublished + written.unpublished()
+        return unpublished + written.unpublished() + self.unsent.paths(fails_stop=True)
+
+    async def note_stop(self) -> None:
+        """Store which files of games are finished, before the peer stops."""
+        for folder in self._folders.values():
+            folder.departures.note_stop()
+        with suppress(OperationFailed):
+            await self._engine.pools.index.call(self._engine.store.unsent_rows.commit)
 
     async def left_out(self, deadline: float) -> list[str]:
         """Return the files and folders that stay here because of their names, or because they are secret."""
@@ -263,6 +272,7 @@ class Shares:
             else None,
             previews=None if KINDS[share.kind].live else FolderPreviews(engine, self._publisher, readers),
             renames=self._renames_of(share, nursery),
+            unsent=self.unsent,
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,
         )
         self._deliveries.shared_entries[share] = folder.settling

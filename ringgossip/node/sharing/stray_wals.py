@@ -92,6 +92,20 @@ class StrayWals:
         self._pairs, self.by_name = {}, {}
 
 
+def has_lost_wal(main: Held, wal: Held) -> bool:
+    """Return whether the WAL may have commits that SQLite would not find beside the main file."""
+    if not wal.state().size:
+        return False
+    if wal.location() is not None:
+        return wal.location() != Path(f"{main.location()}-wal")
+    return wal.state().mtime > main.state().mtime  # SQLite checkpoints before it deletes a WAL.
+
+
+def can_be_read_with(main: Held, wal: HeldWal, before: Signature) -> bool:
+    """Return whether a lost WAL still belongs to a database, which the last scan had found as `before`."""
+    return _is_ahead(wal, main) and _is_stray(_Pair(main, wal, before.mtime), main.location() or main.path)
+
+
 def _is_stray(pair: _Pair, database: Path) -> bool:
     """Return whether the WAL still belongs to this database, and SQLite would not find it."""
     if pair.main.state().mtime < pair.main_mtime:

@@ -54,6 +54,7 @@ from ringgossip.node.sharing.scans import (
     PartialScans,
     Scan,
     WholeScans,
+    follows_departures,
     judges_touches,
 )
 from ringgossip.node.sharing.sidecars import Sidecars
@@ -67,6 +68,7 @@ from ringgossip.node.sharing.skipped import (
     Skipped,
 )
 from ringgossip.node.sharing.tree import Tree
+from ringgossip.node.sharing.unsent_games import UnsentGames
 from ringgossip.protocol.core import Emit
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
@@ -96,6 +98,7 @@ class SharedFolder:
         renames: RenamedGames | None,
         new_tree: Callable[[], Tree] | None,
         previews: FolderPreviews | None,
+        unsent: UnsentGames,
     ) -> None:
         """`skipped` records the files that are not published.
 
@@ -126,7 +129,9 @@ class SharedFolder:
             sidecars=sidecars,
             copies=copies,
         )
-        self.departures = Departures(self.attempts)
+        self.departures = Departures(self.attempts, engine, unsent)
+        if tree is not None and follows_departures(share):
+            self.departures.listen_to(tree.events)
         self._sidecars = sidecars
         self._copies = copies
         # If earlier credentials of this node are revoked, what they published is void. The folder is then
@@ -145,9 +150,9 @@ class SharedFolder:
         self._scanned = trio.Event()
         self._changed = trio.Event()
         self._scans = (
-            WholeScans(self.attempts, self.departures)
+            WholeScans(self.attempts, self.departures.files)
             if tree is None
-            else PartialScans(self.attempts, self.departures, tree, self._wake)
+            else PartialScans(self.attempts, self.departures.files, tree, self._wake)
         )
         self.renames = renames
         if renames is not None:
@@ -176,13 +181,15 @@ class SharedFolder:
         if len(self.settling.seen) + in_folders < MANY_FILES:
             return False
         self._scans.stop()
-        self._scans = PartialScans(self.attempts, self.departures, self._new_tree(), self._wake)
+        self._scans = PartialScans(self.attempts, self.departures.files, self._new_tree(), self._wake)
         self._listen()
         return True
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
         with closing(self.departures):
+            if follows_departures(self.share):
+                await self.departures.restore()
             async with trio.open_nursery() as nursery:
                 self._scans.start(nursery)
                 if self._copies is not None:
@@ -200,7 +207,7 @@ class SharedFolder:
             self._scan_now = trio.Event()
             is_void, ended = self._ended() != ended, self._ended()
             has_new_listing = self._keep_listing_if_large()
-            scan = await self._scan(is_first=is_first or is_void or has_new_listing)
+            scan = await self._scan(nursery, is_first=is_first or is_void or has_new_listing)
             now = trio.current_time()
             if is_void:
                 is_first = True
@@ -223,8 +230,9 @@ class SharedFolder:
                 poll_at = max(poll_at, await self._await_change())
             await self._await_next_scan(poll_at, now, scan.cooldown, follows_save=follows_save)
 
-    async def _scan(self, *, is_first: bool) -> Scan:
-        """Scan the folder, and publish the last games of the files that have left it."""
+    async def _scan(self, nursery: trio.Nursery, *, is_first: bool) -> Scan:
+        """Scan the folder, and begin to publish the last games of the files that have left it."""
+        self.departures.begin_scan()
         scan = await self._scans.scan(is_first=is_first)
         if judges_touches(self.share):
             self._scans.events.read()  # The scan may have seen a change whose event is still queued.
@@ -237,7 +245,8 @@ class SharedFolder:
                 {} if is_first and isinstance(scan.error, FileNotFoundError) else dict(scan.skipped)
             )
         self._leave_out_aliases(scan)
-        await self.departures.publish()
+        if follows_departures(self.share):
+            await self.departures.scanned(scan.examined or (), nursery)
         return scan
 
     async def _queue_finished(
@@ -316,8 +325,8 @@ class SharedFolder:
         }
 
     def games_in_doubt(self) -> list[Path]:
-        """Return the files that may have games which this peer cannot publish."""
-        return [*self.departures.in_doubt(), *(self.share.folder / name for name in self._lone_wals())]
+        """Return the WALs that may have games which this peer cannot publish."""
+        return [self.share.folder / name for name in self._lone_wals()]
 
     def _lone_wals(self) -> dict[str, str]:
         """Return name -> reason for the WALs without a database that may have unpublished games."""
@@ -468,6 +477,7 @@ class SharedFolder:
             unconfirmed = await self._confirm_copies(judged)
             pending = judged
             await self._await_published(unconfirmed, began, deadline)
+            await self.departures.flush()
             if self._sidecars is not None:
                 await self._sidecars.flush()
             if self.renames is not None:
@@ -483,7 +493,7 @@ class SharedFolder:
         # A writer that was killed leaves its last rows there.
         names.update(name for name, why in self.scanner.left_out.items() if why == DUCKDB_WAL)
         names.update(self._names.records.unpublished_leftovers())
-        return [*(self.share.folder / name for name in names), *self.departures.stranded()]
+        return [self.share.folder / name for name in names]
 
     async def _confirm_copies(self, names: Iterable[str]) -> list[str]:
         if self._copies is None:

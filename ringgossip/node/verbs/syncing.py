@@ -1,5 +1,6 @@
 """The verbs that move artifacts now: `sync`, `drain`, and the signals of programs."""
 
+import os
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -146,7 +147,19 @@ class SyncVerbs:
 
     def games_in_doubt(self) -> list[str]:
         """Return the files that left unobserved, and lone WALs. They fail a drain, but not a stop."""
-        return sorted(str(path) for folder in self._shares.observed() for path in folder.games_in_doubt())
+        wals = (str(path) for folder in self._shares.observed() for path in folder.games_in_doubt())
+        return sorted({*self._shares.unsent.paths(fails_stop=False), *wals})
+
+    async def dismiss(self, path: str | os.PathLike[str]) -> list[str]:
+        """Give up the unsent games of the files that have left a shared folder, at or below `path`."""
+        await self._shares.started.wait()
+        self._engine.require_open()
+        return await self._shares.unsent.dismiss(Path(os.path.abspath(path)))  # noqa: PTH100
+
+    async def note_stop(self) -> None:
+        """Note that the peer stops on purpose, after its last flush."""
+        if not self._engine.closed:
+            await self._shares.note_stop()
 
     async def run_drain(self, seconds: float, is_stop: bool = False, is_brief: bool = False) -> DrainResult:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""
@@ -171,6 +184,10 @@ class SyncVerbs:
             remedy = (
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
             )
+            if self._shares.unsent.paths(fails_stop=True):
+                remedy = (
+                    f"for files that have left their folder, see `ringgossip status`; otherwise, {remedy}"
+                )
             if any(share.commits for share in shares):
                 remedy = f"in a mirror with commits, run `ringgossip commit DIR`; elsewhere, {remedy}"
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)

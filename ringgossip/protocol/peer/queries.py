@@ -142,6 +142,7 @@ class Queries(MemberQueries):
         self.knows_own_records = m.retention_rules.knows_own_records
         self.dropped_protections = m.authorship.dropped_protections
         self.is_ours = m.versions.is_ours
+        self.is_detached = m.flags.is_detached
         self.is_from_earlier_data_folder = m.choice.is_from_earlier_data_folder
         self.is_overtaken = m.flags.is_overtaken  # a file that is outdated since this disk was restored
         self.has_other_trainer = m.undo.has_other_trainer

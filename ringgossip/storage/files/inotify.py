@@ -15,6 +15,7 @@ MOVED_TO: Final = 0x80
 MOVED: Final = 0x40 | MOVED_TO
 CREATE: Final = 0x100
 DELETE: Final = 0x200
+REMOVED: Final = DELETE | MOVED  # The name no longer has the file that it had.
 MOVE_SELF: Final = 0x800
 OVERFLOW: Final = 0x4000
 IGNORED: Final = 0x8000

@@ -121,6 +121,12 @@ _HIDE_OWN_GAMES: Final = """INSERT INTO meta SELECT 'hides_own_games', 1
 _CHECK_SECRETS: Final = """REPLACE INTO meta SELECT 'unchecked_secrets', 1
     WHERE EXISTS (SELECT * FROM publications)"""
 
+# See `unsent_rows.py`.
+_UNSENT_TABLES: Final = (
+    "CREATE TABLE active_games(path BLOB PRIMARY KEY, state BLOB) WITHOUT ROWID",
+    "CREATE TABLE unsent_games(path BLOB, state BLOB, entry BLOB, PRIMARY KEY(path, state)) WITHOUT ROWID",
+)
+
 MIGRATIONS: Final = (
     Migration("creating its tables", _create),
     Migration("allowing manifest pages that are deltas", statements()),
@@ -129,4 +135,5 @@ MIGRATIONS: Final = (
     Migration("noting whether this node gets its predecessors' games", statements(_HIDE_OWN_GAMES)),
     Migration("deleting unused flags", statements("DELETE FROM marks WHERE mark IN ('can sni', 'stopped')")),
     Migration("scheduling a check for secrets that were sent", statements(_CHECK_SECRETS)),
+    Migration("creating the tables of unsent games", statements(*_UNSENT_TABLES)),
 )

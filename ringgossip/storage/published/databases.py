@@ -20,7 +20,7 @@ from ringgossip.storage.files.sqlite_files import journal_state
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
-from ringgossip.storage.published.opening import locate_inside, unreadable
+from ringgossip.storage.published.opening import locate_inside, require_inode, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
@@ -56,6 +56,7 @@ class DatabaseReader:
         if not reading.may_pass and not self._live.helper.may_be_followed(path):
             raise PassNotDue(f"{path} is not followed")  # before an old file is given up for recycling
         location = locate_inside(inside, path)
+        require_inode(path, reading.inode)
         readable = Path(reading.moved_to or path)
         is_plain = rules.has_games and not (reading.moved_to or reading.stray_wal)
         state = _settled_state(path) if is_plain else None
@@ -79,6 +80,7 @@ class DatabaseReader:
             progress("snapshot", 0, _whole_size(path))
 
         def still() -> None:
+            require_inode(path, reading.inode)
             if locate_inside(inside, path) != location:
                 raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
 

@@ -8,7 +8,7 @@ from ringgossip.folders.sharing.reading import Evidence, PassNotDue, Reading
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.published.opening import open_source
+from ringgossip.storage.published.opening import open_source, require_inode
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned
@@ -46,6 +46,7 @@ class GrowingReader:
         previous = None if before is None or manifest is None else Previous(before, manifest)
         fd, found = open_source(Path(reading.moved_to or path), inside)
         try:
+            require_inode(path, reading.inode)
             # A version in doubt is read again once its file is closed, which then frees the snapshot.
             is_provisional = reading.finished_only
             evidence = Evidence.TIMES if is_provisional or has_writer(path) else Evidence.HASHES

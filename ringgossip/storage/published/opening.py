@@ -7,6 +7,7 @@ import stat
 from pathlib import Path
 
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.folders.sharing.reading import Replaced
 from ringgossip.storage.files.disk import PASSING, Signature, open_inside, resolve_inside, store_error
 
 
@@ -32,6 +33,18 @@ def locate_inside(inside: Path | None, path: Path) -> tuple[Path, int, int] | No
         return None if inside is None else resolve_inside(inside, path)
     except OSError as problem:
         raise unreadable(path, problem) from None
+
+
+def require_inode(path: Path, inode: int | None) -> None:
+    """Raise `Replaced` unless a path has this inode. Any file will do for None."""
+    if inode is None:
+        return
+    try:
+        is_same = Signature.of(path.stat()).inode == inode
+    except FileNotFoundError, NotADirectoryError:
+        is_same = False
+    if not is_same:
+        raise Replaced(f"{path} was replaced")
 
 
 def unreadable(path: Path, problem: OSError) -> ArtifactRefused | StoreError:

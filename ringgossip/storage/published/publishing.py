@@ -48,7 +48,7 @@ from ringgossip.storage.published.files import FileReader
 from ringgossip.storage.published.folders import FolderReader
 from ringgossip.storage.published.growing import GrowingReader
 from ringgossip.storage.published.named_files import NamedFileReader
-from ringgossip.storage.published.opening import require_plain_path
+from ringgossip.storage.published.opening import require_inode, require_plain_path
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.published.private_copies import PrivateCopies
 from ringgossip.storage.published.source_rows import SourceRows
@@ -101,6 +101,7 @@ class Publishing:
         is_named = reading.finished_only
         is_growing = is_named and not (reading.link_to or marked_folder(name))
         try:
+            require_inode(path, reading.inode)
             if is_folder_name(name):
                 taken = self._folders.read(rules, readable, progress, inside, reading.excluded)
             elif reading.link_to:

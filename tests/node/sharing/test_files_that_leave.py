@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.node.sharing.departures import Departures
+from ringgossip.node.sharing.followed_files import FollowedFiles
 from tests.helpers.virtual.files import labels_in
 from tests.helpers.virtual.game_pairs import PAIR, warnings
 from tests.helpers.virtual.machine import Machine
@@ -103,9 +103,9 @@ async def test_file_that_was_empty_is_followed_until_it_is_compressed(
     path, away = a.work / "games/l.jsonl", a.work / "l.jsonl"
     publish = Attempts.publish_departed
 
-    async def delete_first(attempts: Attempts, name: str, readable_at: Path) -> str:
+    async def delete_first(attempts: Attempts, name: str, reading):
         away.unlink(missing_ok=True)
-        return await publish(attempts, name, readable_at)
+        return await publish(attempts, name, reading)
 
     path.touch()
     await trio.sleep(5)
@@ -118,21 +118,59 @@ async def test_file_that_was_empty_is_followed_until_it_is_compressed(
 
 
 @on(**PAIR)
-async def test_database_without_its_wal_is_named_until_it_is_back(
-    start: Start, a: Machine, b: Machine
-) -> None:
-    path, away = a.work / "games/s.db", a.work / "s.db"
+async def test_database_that_is_moved_without_its_wal_is_read_with_it(start: Start, a, b) -> None:
+    path = a.work / "games/s.db"
     record(a, path, connected=True)
     await trio.sleep(15)
+    await next_tick()
     games = record(a, path, connected=True)
-    path.rename(away)
-    assert list((await a.peer.drain()).unpublished) == [str(away), f"{path}-wal"]
-    assert str(away) in warnings(a)
-
-    away.rename(path)
-    a.programs.recorders.close()
+    path.rename(a.work / "s.db")
     assert (await a.peer.drain(30)).complete
     assert labels_in(b.data / "replicas") == games and not warnings(a)
+    a.programs.recorders.close()
+
+
+@on(**PAIR)
+async def test_database_that_is_deleted_under_its_writer_is_named(start: Start, a, b) -> None:
+    path = a.work / "games/s.db"
+    record(a, path, connected=True)
+    await trio.sleep(15)
+    await next_tick()
+    record(a, path, connected=True)
+    for file in list(a.work.glob("games/*")):
+        file.unlink()
+    assert list((await a.peer.drain(30)).unpublished) == [str(path)]
+    a.programs.recorders.close()
+
+
+@on(**PAIR)
+async def test_last_games_arrive_before_a_new_database_of_the_same_size(start: Start, a, b) -> None:
+    path, games = a.work / "games/s.db", set()
+    record(a, path)
+    for _ in range(3):
+        await trio.sleep(3)
+        await next_tick()
+        games |= record(a, path)
+        path.unlink()
+        games |= record(a, path)
+    assert (await a.peer.drain(30)).complete
+    await b.peer.wait_for_all("games")
+    assert labels_in(b.work / "games") == games
+
+
+@on(**PAIR)
+async def test_writer_that_keeps_renaming_files_over_one_name_holds_no_space(start: Start, a, b) -> None:
+    a.jobs.sync_delay = 1.0
+    path, lines = a.work / "games/s.jsonl", ""
+    for number in range(100):
+        lines += f"[{number}]\n"
+        (a.work / "next").write_text(lines)
+        (a.work / "next").rename(path)
+        await trio.sleep(0.3)
+        assert len(open_files(a.work)) <= 5
+    assert (await a.peer.drain(60)).complete
+    await b.peer.wait_for_all("games")
+    assert (b.work / "games/a/s.jsonl").read_text() == lines
 
 
 @on(a=PAIR["a"])
@@ -184,9 +222,9 @@ async def test_newest_model_outlasts_a_restore_and_later_saves(start: Start, a: 
 @on(**PAIR)
 async def test_database_that_is_rotated_during_a_scan_does_not_get_the_next_wal(start: Start, a, b) -> None:
     path, rotated = a.work / "games/s.db", a.work / "games/s-1.db"
-    hold = Departures._hold
+    hold = FollowedFiles._hold
 
-    def rotate_first(self: Departures, held: Path, kind: type):
+    def rotate_first(self: FollowedFiles, held: Path, kind: type):
         if held.name != "s.db-wal" or rotated.exists():
             return hold(self, held, kind)
         path.rename(rotated)
@@ -196,7 +234,7 @@ async def test_database_that_is_rotated_during_a_scan_does_not_get_the_next_wal(
     record(a, path)
     await trio.sleep(15)
     await next_tick()
-    with mock.patch.object(Departures, "_hold", rotate_first):
+    with mock.patch.object(FollowedFiles, "_hold", rotate_first):
         games = record(a, path)
         await trio.sleep(30)
     assert labels_in(b.work / "games/a/s-1.db") == games
