@@ -93,6 +93,7 @@ CODES: Final = {
     "many_artifacts": WARNING,
     "names_running_out": WARNING,
     "token_filling": WARNING,
+    "authority_absent": WARNING,
     "single_relay": WARNING,
     "https_port_closed": WARNING,
     "status_port_open": WARNING,

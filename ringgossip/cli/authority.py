@@ -260,7 +260,7 @@ def token_command(
     """
     from ringgossip.identity.authority import require_authority
     from ringgossip.identity.certificate import read_rights
-    from ringgossip.identity.tokens import EXTENDED_VALIDITY, make_token
+    from ringgossip.identity.tokens import make_token
 
     source = click.get_current_context().get_parameter_source
     is_new = folder is not None or any(source(name) is not ParameterSource.DEFAULT for name in _TOKEN_OPTIONS)
@@ -272,7 +272,7 @@ def token_command(
         token = make_token(
             authority,
             names,
-            validity=EXTENDED_VALIDITY if peer_extends else duration("7d" if expires is None else expires),
+            validity=None if peer_extends else duration("7d" if expires is None else expires),
             seeds=_parse_seeds(seeds) if seeds else _default_seeds(data),
             ephemeral=ephemeral,
             may=read_rights(may, "--may") if may else usual_may,

@@ -53,7 +53,6 @@ from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.files import sync_folder
 from ringgossip.identity.tokens import (
     DEFAULT_RIGHTS,
-    EXTENDED_VALIDITY,
     Token,
     alone,
     make_token,
@@ -245,7 +244,7 @@ class _Invitation:
             return
         is_replacement = bool(issued_tokens(self._authority))
         rights: dict[str, Any] = {"may": self.default_may, **self._rights}
-        self._token = make_token(self._authority, validity=EXTENDED_VALIDITY, seeds=seeds, **rights)
+        self._token = make_token(self._authority, validity=None, seeds=seeds, **rights)
         write_token(self._file, self._token.text(), self._authority)
         if is_replacement:
             self._warn(

@@ -9,7 +9,8 @@ never repeat one. The ledger is signed, so corruption is detected.
 
 `retire` signs an order that retires a name. `sign_grant` signs the grant inside a join token, which admits
 nodes without enrolling them (`identity/tokens.py`). Token names are in the ledger too and are retired in the
-same way. `extend_token` signs an order that moves the end of a token.
+same way. `extend_token` signs an order that moves the end of a token, and `list_renewals` the list of the
+tokens that a peer keeps extending.
 """
 
 import base64
@@ -21,7 +22,7 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,6 +67,7 @@ from ringgossip.identity.files import (
     write_atomic,
 )
 from ringgossip.identity.keyring import KEY_BYTES, KeyOrder, KeyRing, key_id
+from ringgossip.identity.renewals import Renewals
 
 AUTHORITY_KEY = "authority.key"
 AUTHORITY_CERTIFICATE = "authority.crt"
@@ -229,6 +231,12 @@ def extend_token(folder: Path, token: str, validity: float) -> Extension:
         return Extension.sign(authority.certificate.cluster, token, end, authority.key.sign)
 
 
+def list_renewals(folder: Path, node: str, ends: Mapping[str, int], signed_at: int) -> Renewals:
+    """Sign that the peer `node` extends these tokens, and no others. Raises `CredentialsError`."""
+    with _authority(folder) as authority:
+        return Renewals.sign(authority.certificate.cluster, signed_at, node, ends, authority.key.sign)
+
+
 def issued_tokens(folder: Path) -> list[str]:
     """Return the names of all tokens that the authority has made. Raises `CredentialsError`."""
     with _authority(folder) as authority:
@@ -250,6 +258,8 @@ def sign_grant(
     may: Rights = None,
     reads: Rights = None,
     check: Callable[[Grant, AuthorityCertificate], None] = lambda *_: None,
+    *,
+    is_renewed: bool = False,
 ) -> tuple[Grant, AuthorityCertificate]:
     """Let the holder of `key` admit nodes whose names start with `prefix`, for `validity` seconds.
 
@@ -265,7 +275,7 @@ def sign_grant(
             issuer = _authority_name(authority.certificate.cluster)
             builder = certificate_builder(subject, issuer, key, now - EARLIER, now + validity)
             builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
+            extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix, is_renewed]))
             builder = builder.add_extension(extension, critical=False)
             der = _with_rights(builder, may, reads).sign(authority.key, None).public_bytes(Encoding.DER)
             grant = Grant.parse(der)

@@ -184,6 +184,7 @@ class Grant:
     not_after: int
     may: Rights = None  # what the admitted nodes may publish
     reads: Rights = None  # what they may read
+    is_renewed: bool = False  # It was made for a peer to extend every day: the user chose no lifetime.
 
     @classmethod
     def parse(cls, der: bytes) -> Grant:
@@ -202,6 +203,7 @@ class Grant:
             not_after=parts.not_after,
             may=unpack_rights(parts.rights),
             reads=unpack_rights(parts.read_rights),
+            is_renewed=len(items) > 1 and items[1] is True,
         )
 
     def name_of(self, public_key: bytes) -> str:

@@ -29,6 +29,7 @@ from ringgossip.identity.certificate import AuthorityCertificate, NodeCertificat
 from ringgossip.identity.extension import Extension
 from ringgossip.identity.files import first_pem, not_accessible, private_key_from_pem, read_file
 from ringgossip.identity.keyring import KeyRing
+from ringgossip.identity.renewals import Renewals
 
 # --- the server name --------------------------------------------------------------------------
 # The dialing peer uses the TLS server name (SNI) to prove that it knows the cluster.
@@ -189,6 +190,10 @@ class Credentials:
     def read_extension(self, packed: bytes) -> Extension:
         """Parse an order that extends a token; raise `PeerMisbehaved` unless our authority signed it."""
         return Extension.read(packed, self.cluster, self.authority.verify_signature)
+
+    def read_renewals(self, packed: bytes) -> Renewals:
+        """Parse a list of renewed tokens; raise `PeerMisbehaved` unless our authority signed it."""
+        return Renewals.read(packed, self.cluster, self.authority.verify_signature)
 
     def member_certificate(self, der: bytes) -> NodeCertificate:
         """Parse a certificate, and check its authority, cluster and name instead of relying on TLS.

@@ -22,7 +22,7 @@ from cryptography.x509.oid import NameOID
 from ringgossip._base.paths import exists
 from ringgossip._base.text import utc_text
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
-from ringgossip.identity import Address, check_node_name
+from ringgossip.identity import Address, PeerId, check_node_name
 from ringgossip.identity.authority import (
     AUTHORITY_CERTIFICATE,
     DAY,
@@ -68,7 +68,7 @@ from ringgossip.identity.files import (
 DEFAULT_NAMES = "node-*"
 DEFAULT_RIGHTS: Rights = ("games", "npz")
 DEFAULT_VALIDITY = 7 * DAY  # Pass a longer validity for an autoscaler image that is used for longer.
-# Of a token that a peer extends every day. The other machines stay members for this long while it is off.
+# Of a token that a peer extends every day. New machines can join for this long while that peer is off.
 EXTENDED_VALIDITY = 30 * DAY
 
 _PREFIX = "ringgossip1_"
@@ -112,7 +112,7 @@ def make_token(
     folder: Path,
     names: str = DEFAULT_NAMES,
     *,
-    validity: float = DEFAULT_VALIDITY,
+    validity: float | None = DEFAULT_VALIDITY,
     seeds: tuple[str, ...] = (),
     ephemeral: bool = False,
     may: Rights = DEFAULT_RIGHTS,
@@ -120,12 +120,14 @@ def make_token(
 ) -> Token:
     """Create a token with the authority in `folder`, valid for `validity` seconds from now.
 
-    `may` and `reads` are what nodes that join with it may publish and read (None: everything).
+    With None, it is a token for a peer to extend every day. `may` and `reads` are what nodes that join with
+    it may publish and read (None: everything).
 
     Raises `UsageError` for invalid arguments, and `CredentialsError` if `folder` holds no authority.
     """
     prefix = _prefix_of(names)
-    check_token_validity(validity)
+    seconds = EXTENDED_VALIDITY if validity is None else validity
+    check_token_validity(seconds)
     if not seeds:
         raise UsageError("a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT")
     for seed in seeds:
@@ -138,7 +140,9 @@ def make_token(
         if len(largest) > MAX_CERTIFICATE_BYTES:
             raise UsageError("these rights are too long for a token: give fewer, or names with an asterisk")
 
-    grant, authority = sign_grant(folder, prefix, key, validity, may, reads, require_room)
+    grant, authority = sign_grant(
+        folder, prefix, key, seconds, may, reads, require_room, is_renewed=validity is None
+    )
     return Token(grant, authority, seeds, ephemeral, key)
 
 
@@ -261,6 +265,7 @@ class Orders:
 
     is_revoked: Callable[[str], bool] = lambda _: False
     extensions: Sequence[bytes] = ()
+    lease_of: Callable[[PeerId], int] = lambda _: 0  # when a node's lease ends, in Unix seconds
 
     def end_of(self, grant: Grant) -> int:
         """Return the end that is in force for a token, in Unix seconds."""
@@ -270,6 +275,13 @@ class Orders:
     def allow(self, grant: Grant, wall: float) -> bool:
         """Return whether a token is valid at time `wall`."""
         return not self.is_revoked(grant.token) and grant.not_before <= wall <= self.end_of(grant)
+
+    def keep(self, certificate: NodeCertificate, wall: float) -> bool:
+        """Return whether a token node is still a member at time `wall`, by its token or by its lease."""
+        grant = certificate.grant
+        assert grant is not None
+        has_lease = wall <= self.lease_of(certificate.peer_id) and not self.is_revoked(grant.token)
+        return has_lease or self.allow(grant, wall)
 
 
 def join(
@@ -294,7 +306,7 @@ def join(
             _refuse_foreign(last, token, key, folder)
         if last is None or last.grant is None:
             _check_validity(token.grant, wall, extendable and last is None)
-        elif last.grant == token.grant or not _replaces(token.grant, last.grant, wall, extendable, orders()):
+        elif last.grant == token.grant or not _replaces(token.grant, last, wall, extendable, orders()):
             _check_validity(last.grant, wall, extendable)
             terms = joined_before(folder)
             # Seeds are not signed, so the same token may come with other ones.
@@ -317,15 +329,15 @@ def join(
     return NodeCertificate.parse(der)
 
 
-def _replaces(new: Grant, old: Grant, wall: float, extendable: bool, orders: Orders) -> bool:
+def _replaces(new: Grant, old: NodeCertificate, wall: float, extendable: bool, orders: Orders) -> bool:
     """Return whether to change from `old` to `new`. Raises `CredentialsError` for a newer, invalid one."""
     if new.not_before <= old.not_before:
-        return orders.allow(new, wall) and not orders.allow(old, wall)
+        return orders.allow(new, wall) and not orders.keep(old, wall)
     if orders.is_revoked(new.token):
         raise CredentialsError(f"{new.token} was revoked: make a new token with `ringgossip token`")
     if not orders.allow(new, wall):
         # Other members may know of an extension, but valid credentials are not given up for that chance.
-        _check_validity(new, wall, extendable and not orders.allow(old, wall))
+        _check_validity(new, wall, extendable and not orders.keep(old, wall))
     return True
 
 

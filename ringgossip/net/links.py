@@ -193,7 +193,11 @@ class Links:
     ) -> None:
         """`linked` gets the IP address at the other end of each new link, and whether that is a seed."""
         self._linked = linked
-        self._handshaker = Handshaker(credentials, lambda one: host.core.query.extension_of(one))
+        self._handshaker = Handshaker(
+            credentials,
+            extension_of=lambda certificate: host.core.query.extension_of(certificate),
+            in_force=lambda certificate: host.core.query.extended(certificate),
+        )
         self._host = host
         self._black_holes = black_holes or BlackHoles()
         self._ranking = ranking or Ranking([DirectRoute(resolver, self._black_holes)])

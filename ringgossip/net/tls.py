@@ -238,8 +238,13 @@ class Handshaker:
         self,
         credentials: Credentials,
         extension_of: Callable[[NodeCertificate], Extension | None] = lambda certificate: None,
+        in_force: Callable[[NodeCertificate], NodeCertificate] = lambda certificate: certificate,
     ) -> None:
-        """`extension_of` returns the signed extension of a certificate's join token, if we know of one."""
+        """`extension_of` returns the signed extension of a certificate's join token, if we know of one.
+
+        `in_force` returns a certificate with the end that our extensions and leases give it.
+        """
+        self._in_force = in_force
         self._credentials = credentials
         self._extension_of = extension_of
         credentials.ssl_context(server=True).sni_callback = self._check_name
@@ -369,7 +374,7 @@ class Handshaker:
         return message
 
     def _why_out_of_date(self, verified: Verified) -> str | None:
-        certificate = extended(verified.certificate, self._extension_of(verified.certificate))
+        certificate = self._in_force(verified.certificate)
         return why_out_of_date(extended(certificate, verified.extension), time.time())
 
 

@@ -232,7 +232,7 @@ class _PeerRuns(OperationFailed):
 
 def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
     """Return the orders in the index of a peer that is not running; none if there is no readable index."""
-    from ringgossip.protocol.flag_rows import extension_orders
+    from ringgossip.protocol.flag_rows import extension_orders, leases
     from ringgossip.storage.index import tables
 
     try:
@@ -249,7 +249,8 @@ def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
         with contextlib.suppress(PeerMisbehaved):
             if (order := NodeCertificate.parse(der)).retires:
                 revoked.add(order.name)
-    return Orders(revoked.__contains__, extension_orders(flags))
+    lease_ends = leases(flags)
+    return Orders(revoked.__contains__, extension_orders(flags), lambda peer: lease_ends.get(peer, 0))
 
 
 def _leave_cluster(data: Path, cluster: str) -> None:

@@ -12,6 +12,7 @@ from ringgossip._base.volumes import Volume
 from ringgossip.api.client import Client
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
+from ringgossip.identity.renewals import Renewals
 from ringgossip.identity.tokens import Orders
 from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
@@ -152,7 +153,18 @@ class Peer:
     def orders(self) -> Orders:
         """Return what this peer knows of revoked and extended tokens."""
         query = self._engine.core.query
-        return Orders(lambda token: bool(query.retired_generation(token)), query.extension_orders())
+        return Orders(
+            lambda token: bool(query.retired_generation(token)), query.extension_orders(), query.lease_of
+        )
+
+    def renewals(self) -> Renewals | None:
+        """Return the latest list of renewed tokens that this peer knows."""
+        return self._engine.core.query.renewals()
+
+    def renew(self, renewals: Renewals) -> None:
+        """Submit the authority's list of renewed tokens. It is gossiped to every peer."""
+        self._engine.require_open()
+        self._engine.perform(self._engine.core.extension_found(renewals.packed, trio.current_time()))
 
     def blocking(self) -> Client:
         """Return a client for this peer, for other threads. A call from the trio thread would time out."""

@@ -14,6 +14,7 @@ class CredentialsSigner:
         self.certificate = credentials.certificate
         self.sign = credentials.sign
         self.read_extension = credentials.read_extension
+        self.read_renewals = credentials.read_renewals
 
     def read_certificate(self, der: bytes) -> NodeCertificate:
         """Parse a certificate; raise `PeerMisbehaved` unless our authority signed it. Takes about 200 us."""

@@ -1,11 +1,15 @@
 """Keep the join tokens in the first machine's data folder valid, whichever command or program runs its peer.
 
 These are `join.token`, which `start` writes, and each `join.NAME.token` that `token` or the user adds. The
-authority in the same folder signs their extensions. If it is elsewhere, `token_ends` warns in time.
+authority in the same folder signs their extensions, and the renewal list that lets their nodes go on if this
+machine is lost.
 """
 
 import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 import trio
@@ -13,10 +17,11 @@ import trio
 from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN, token_copy
 from ringgossip._base.log import log
 from ringgossip.errors import RinggossipError, UsageError
-from ringgossip.identity.authority import AUTHORITY_KEY, DAY, extend_token
+from ringgossip.identity.authority import AUTHORITY_KEY, DAY, extend_token, list_renewals
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.files import PRIVATE, write_atomic
-from ringgossip.identity.tokens import EXTENDED_VALIDITY, read_token, token_text
+from ringgossip.identity.renewals import MAX_RENEWED_TOKENS
+from ringgossip.identity.tokens import EXTENDED_VALIDITY, Token, read_token, token_text
 from ringgossip.node.own_address import own_addresses, routed_addresses
 from ringgossip.node.peer import Peer
 
@@ -25,11 +30,14 @@ _MAX_KEPT_SEEDS = 5
 
 
 class TokenKeeper:
-    """Extends each token daily, and keeps this peer's address among its seeds."""
+    """Extends each token daily, signs the list of them, and keeps this peer's address among their seeds."""
 
     def __init__(self, peer: Peer, ours: NodeCertificate) -> None:
         self._peer, self._ours = peer, ours
+        self._authority = peer.data / AUTHORITY
         self._warned: dict[Path, str] = {}
+        # Compare with our own last list: two peers with the key would outbid each other at every check.
+        self._listed = peer.renewals()
 
     async def run(self) -> None:
         """Check the tokens for as long as the peer runs."""
@@ -41,37 +49,78 @@ class TokenKeeper:
         """Bring the tokens up to date, and log each failure once."""
         if self._ours.grant is not None:  # A token node may store the token that it joined with here.
             return
-        for file in (*self._peer.data.glob(JOIN_TOKEN), *self._peer.data.glob("join.*.token")):
-            try:
-                self._keep(file)
-            except (RinggossipError, OSError) as error:
-                if self._warned.get(file) != str(error):
-                    self._warned[file] = str(error)
-                    log.warning("%s cannot be kept up to date: %s", file, error)
+        tokens: dict[Path, Token] = {}
+        for file in (*self._peer.data.glob(JOIN_TOKEN), *sorted(self._peer.data.glob("join.*.token"))):
+            with self._warning_about(file):
+                if (token := self._read(file)) is not None:
+                    tokens[file] = token
+                    self._update_seeds(file, token)
+        with self._warning_about(self._authority):
+            if (self._authority / AUTHORITY_KEY).exists():
+                self._renew(tokens)
 
-    def _keep(self, file: Path) -> None:
-        peer, token = self._peer, read_token(token_text(file))
-        orders, name, authority = peer.orders(), token.grant.token, peer.data / AUTHORITY
+    @contextmanager
+    def _warning_about(self, path: Path) -> Iterator[None]:
+        try:
+            yield
+        except (RinggossipError, OSError) as error:
+            if self._warned.get(path) != str(error):
+                self._warned[path] = str(error)
+                log.warning("%s cannot be kept up to date: %s", path, error)
+
+    def _read(self, file: Path) -> Token | None:
+        """Return the token in a file; None for a revoked copy, which is deleted. Raises `UsageError`."""
+        token = read_token(token_text(file))
+        name = token.grant.token
         remedy = "delete that file; `ringgossip start` or `ringgossip token` makes a new one"
         if token.authority.verify(self._ours) is not None:
             raise UsageError(f"{name} belongs to another cluster: {remedy}")
-        is_copy = file == token_copy(peer.data, name)  # The user hands out another file, not this one.
-        if orders.is_revoked(name) and is_copy:
-            file.unlink()
-            return
-        if orders.is_revoked(name):
+        if not self._peer.orders().is_revoked(name):
+            return token
+        if not self._is_copy(file, token):
             raise UsageError(f"{name} was revoked: {remedy}")
-        if (
-            orders.end_of(token.grant) < time.time() + EXTENDED_VALIDITY - DAY
-            and (authority / AUTHORITY_KEY).exists()
-        ):
-            peer.extend(extend_token(authority, name, EXTENDED_VALIDITY).packed)
+        file.unlink()
+        return None
+
+    def _is_copy(self, file: Path, token: Token) -> bool:
+        """Return whether the user hands out another file with this token, and not this one."""
+        return file == token_copy(self._peer.data, token.grant.token)
+
+    def _renew(self, tokens: Mapping[Path, Token]) -> None:
+        """Extend the tokens that are due, and list all that we could extend."""
+        orders = self._peer.orders()
+        ends: dict[str, int] = {}
+        extensions = []
+        for file, token in tokens.items():
+            with self._warning_about(file):
+                name, end = token.grant.token, orders.end_of(token.grant)
+                if end < time.time() + EXTENDED_VALIDITY - DAY:
+                    extensions.append(extend_token(self._authority, name, EXTENDED_VALIDITY))
+                    end = extensions[-1].not_after
+                ends[name] = max(end, ends.get(name, 0))
+        # The list goes first. Members take an end that is beyond the list's for the user's own choice.
+        self._list(dict(islice(ends.items(), MAX_RENEWED_TOKENS)))
+        for extension in extensions:
+            self._peer.extend(extension.packed)
+
+    def _list(self, ends: dict[str, int]) -> None:
+        """Sign and spread a new renewal list, unless our last one says the same and is not a day old."""
+        peer, last, wall = self._peer, self._listed, int(time.time())
+        if last is not None and (last.node, last.ends) == (peer.name, ends) and wall < last.signed_at + DAY:
+            return
+        if (latest := peer.renewals()) is not None:
+            wall = max(wall, latest.signed_at + 1)  # Ours must win, even if the clock was set back.
+        self._listed = list_renewals(self._authority, peer.name, ends, wall)
+        peer.renew(self._listed)
+
+    def _update_seeds(self, file: Path, token: Token) -> None:
+        peer = self._peer
         is_offline = not (peer.config.advertise or routed_addresses(peer.address))
         if is_offline and any(seed.endswith(f":{peer.address.port}") for seed in token.seeds):
             return  # The network is not up yet, and the loopback address would help no other machine.
         addresses = tuple(map(str, peer.config.advertise or own_addresses(peer.address)))
         new = [address for address in addresses if address not in token.seeds]
-        if new and not is_copy:
+        if new and not self._is_copy(file, token):
             # Keep the seeds that the user may have chosen, with an earlier --advertise or with `token`.
             # Seeds are not signed, so this stays the same token.
             kept = () if peer.config.advertise and file.name == JOIN_TOKEN else token.seeds[:_MAX_KEPT_SEEDS]

@@ -17,7 +17,8 @@ _POLL = 0.05
 async def await_extension(core: PeerCore, certificate: NodeCertificate) -> None:
     """Return once our certificate is valid; raise `CredentialsError` if no member knows of an extension."""
     started = trio.current_time()
-    # Only a node that joined by token has a `grant`. `extended` applies any extension heard of so far.
+    # Only a node that joined by token has a `grant`. `extended` applies any extension heard of so far,
+    # and our lease.
     while certificate.grant is not None and expired(ours := core.query.extended(certificate), time.time()):
         waited = trio.current_time() - started
         if core.query.revocation(certificate) is not None:

@@ -87,6 +87,7 @@ if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
     from ringgossip.identity.extension import Extension
     from ringgossip.identity.keyring import KeyOrder
+    from ringgossip.identity.renewals import Renewals
 
 LinkId = NewType("LinkId", int)  # assigned by the driver; unique within one boot
 GameId = tuple[Any, ...]  # the key of a game in its database; empty: none
@@ -858,6 +859,9 @@ class Signer(Protocol):
 
     def read_extension(self, packed: bytes) -> "Extension":
         """Return an order that our authority signed for our cluster, or raise `PeerMisbehaved`."""
+
+    def read_renewals(self, packed: bytes) -> "Renewals":
+        """Return a list that our authority signed for our cluster, or raise `PeerMisbehaved`."""
 
     def verify(self, certificate: "NodeCertificate", signature: bytes, data: bytes) -> bool:
         """Return whether the holder of `certificate` signed `data`.

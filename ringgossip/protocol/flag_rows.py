@@ -10,6 +10,9 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     the index's cluster      "", "", ""                                authority       6 bytes of its key
     overwritten model        "", "", a hash of name and root in hex    replaced        its rank by age
     token extension          "", "", the order in hex                  extension       1
+    renewal list             "", "", the list in hex                   renewals        1
+    lease of a token node    "", "", its id in hex                     lease           its end, Unix seconds
+    last sweep of leases     "", "", ""                                leases_swept    Unix seconds
     remembered member        `MemberRow.kind`, id in hex, addresses    member          day last seen
     pending offer            the artifact                              for NODE        sequence * 8 + priority
     removed version          the artifact                              had SEQUENCE    the reason
@@ -40,6 +43,9 @@ _HORIZON = "expired_until"
 _NEWCOMER = "newcomer"
 _AUTHORITY = "authority"
 _EXTENSION = "extension"
+_RENEWALS = "renewals"
+_LEASE = "lease"
+_LEASES_SWEPT = "leases_swept"
 _MEMBER = "member"
 _OFFER = "for "
 _PRIORITIES = 8
@@ -125,6 +131,45 @@ def extension_orders(rows: FlagRows) -> list[bytes]:
 def store_extension_order(packed: bytes, in_force: bool) -> PersistFlag:
     """Persist or delete an order that extends a join token."""
     return PersistFlag(ArtifactKey("", "", packed.hex()), _EXTENSION, int(in_force))
+
+
+def _by_bytes(rows: FlagRows, wanted: str) -> dict[bytes, int]:
+    """Return the numbers of the rows whose name is in hex, without damaged ones."""
+    found = {}
+    for key, number in _numbers(rows, wanted).items():
+        with suppress(ValueError):
+            found[bytes.fromhex(key.name)] = number
+    return found
+
+
+def renewal_lists(rows: FlagRows) -> list[bytes]:
+    """Return the lists of renewed tokens, packed and not yet verified. A crash may have left two."""
+    return list(_by_bytes(rows, _RENEWALS))
+
+
+def store_renewal_list(packed: bytes, in_force: bool) -> PersistFlag:
+    """Persist or delete a list of renewed tokens."""
+    return PersistFlag(_THIS_NODE._replace(name=packed.hex()), _RENEWALS, int(in_force))
+
+
+def leases(rows: FlagRows) -> dict[PeerId, int]:
+    """Return when the lease of each token node ends, in Unix seconds."""
+    return {PeerId(peer): end for peer, end in _by_bytes(rows, _LEASE).items()}
+
+
+def store_lease(peer: PeerId, end: int) -> PersistFlag:
+    """Persist when a node's lease ends; 0 deletes it."""
+    return PersistFlag(_THIS_NODE._replace(name=peer.hex()), _LEASE, end)
+
+
+def leases_swept_at(rows: FlagRows) -> int:
+    """Return the Unix time at which this node last checked its leases."""
+    return _numbers(rows, _LEASES_SWEPT).get(_THIS_NODE, 0)
+
+
+def store_leases_swept_at(wall: int) -> PersistFlag:
+    """Persist the Unix time at which this node checked its leases."""
+    return PersistFlag(_THIS_NODE, _LEASES_SWEPT, wall)
 
 
 class MemberRow(NamedTuple):

@@ -6,6 +6,7 @@ the cost.
 """
 
 import hashlib
+from collections.abc import Mapping
 from functools import lru_cache
 
 from ringgossip.content.record import Record, record_signed_bytes, signer_problem
@@ -13,6 +14,7 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity.certificate import RETIRED, Grant, NodeCertificate, Rights, fingerprint_prefix
 from ringgossip.identity.extension import Extension
 from ringgossip.identity.keyring import KeyOrder
+from ringgossip.identity.renewals import Renewals
 
 _MARK = b"simulated certificate\0"
 _MAY, _READS = "may ", "reads "
@@ -87,6 +89,14 @@ class Authority:
         """Return an order that this authority signed, or raise `PeerMisbehaved`."""
         return Extension.read(packed, self.cluster, lambda mark, data: _keyed(self._key, data, 64) == mark)
 
+    def list_renewals(self, node: str, ends: Mapping[str, int], signed_at: int) -> Renewals:
+        """Sign that the peer `node` extends these tokens, and no others."""
+        return Renewals.sign(self.cluster, signed_at, node, ends, lambda data: _keyed(self._key, data, 64))
+
+    def read_renewals(self, packed: bytes) -> Renewals:
+        """Return a list that this authority signed, or raise `PeerMisbehaved`."""
+        return Renewals.read(packed, self.cluster, lambda mark, data: _keyed(self._key, data, 64) == mark)
+
     def read(self, der: bytes) -> NodeCertificate:
         """Return the certificate in `der`, or raise `PeerMisbehaved` if this authority has not signed it."""
         known = self._certificates.get(der)
@@ -156,6 +166,10 @@ class FakeSigner:
     def read_extension(self, packed: bytes) -> Extension:
         """Return an order of our authority, or raise `PeerMisbehaved`."""
         return self._authority.read_extension(packed)
+
+    def read_renewals(self, packed: bytes) -> Renewals:
+        """Return a list of our authority, or raise `PeerMisbehaved`."""
+        return self._authority.read_renewals(packed)
 
     def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
         """Return whether the holder of `certificate` signed `data`."""

@@ -14,6 +14,7 @@ from typing import Annotated
 from ringgossip._base.frozen import frozen
 from ringgossip.identity.extension import MAX_EXTENSION_BYTES
 from ringgossip.identity.keyring import MAX_ORDER_BYTES
+from ringgossip.identity.renewals import MAX_RENEWALS_BYTES
 from ringgossip.wire.fields import Bytes as Bytes
 from ringgossip.wire.fields import Certificate as Certificate
 from ringgossip.wire.fields import Count as Count
@@ -224,16 +225,19 @@ class NewGossipKey(Message):
 
 
 MAX_EXTENSIONS = 200
+MAX_LEASES = 20_000
 
 
 @frozen
 class Extensions(Message):
-    """The authority's orders that extend tokens.
+    """What keeps token nodes members: the authority's orders, its renewal list, and the sender's leases.
 
     A token node past its original end also sends its own order first in a handshake.
     """
 
     orders: Annotated[tuple[Annotated[bytes, Bytes(MAX_EXTENSION_BYTES)], ...], Items(MAX_EXTENSIONS)]
+    renewals: Annotated[bytes, Bytes(MAX_RENEWALS_BYTES)] = b""
+    leases: Annotated[tuple[tuple[Peer, Count], ...], Items(MAX_LEASES)] = ()  # (node, seconds left)
 
 
 @frozen

@@ -50,6 +50,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from ringgossip.identity.extension import Extension
     from ringgossip.identity.keyring import KeyOrder, KeyRing
     from ringgossip.identity.readers import Reader
+    from ringgossip.identity.renewals import Renewals
     from ringgossip.identity.tokens import join, make_token, read_token
     from ringgossip.protocol.membership.node_metadata import read_meta
     from ringgossip.wire.codec import FrameReader, decode, pack_frame
@@ -139,6 +140,11 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             lambda data: Extension.read(data, "ringrift", lambda signature, signed: True),
             PeerMisbehaved,
             (Extension.sign("ringrift", "token-abcdefgh", 2**31, alice.sign).packed,),
+        ),
+        "renewal list": Decoder(
+            lambda data: Renewals.read(data, "ringrift", lambda signature, signed: True),
+            PeerMisbehaved,
+            (Renewals.sign("ringrift", 2**30, "alice", {"token-abcdefgh": 2**31}, alice.sign).packed,),
         ),
         "token": Decoder(as_text(read_token), UsageError, (text.encode(),)),
         "token's body": Decoder(read_token_body, UsageError, (token_body,)),

@@ -242,7 +242,8 @@ class PeerCore:
         """Take a wall-clock reading in Unix seconds, and check certificates and artifacts for expiry."""
         m = self.machines
         m.reports.count_traffic(now)
-        out = m.membership.clock_read(int(wall), now)
+        out = m.leases.clock_read(wall, m.membership.alive(), m.dialing.peers(), now)
+        out += m.membership.clock_read(int(wall), now)
         out += m.clock.read(wall, now)
         m.remembered.clock_read(now)
         m.keep.tick(now)
@@ -651,9 +652,9 @@ class PeerCore:
         return extension, self.extension_found(order, now)
 
     def extension_found(self, order: bytes, now: float) -> list[Effect]:
-        """Apply and spread an extension order from a handshake or a bucket. An invalid one is ignored."""
+        """Apply and spread an extension or a renewal list. An invalid one is ignored."""
         m = self.machines
-        out, _fault = on_certificates.apply_extensions(m, [order], None, now)
+        out, _fault = on_certificates.apply_order(m, order, now)
         return finish(m, out, now)
 
     def record_persisted(self, record: Record, now: float) -> list[Effect]:

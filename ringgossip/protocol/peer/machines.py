@@ -56,6 +56,7 @@ from ringgossip.protocol.live_updates.announcing import Announcing
 from ringgossip.protocol.live_updates.audience import Audience
 from ringgossip.protocol.live_updates.batches import Batches
 from ringgossip.protocol.live_updates.outline import Outline
+from ringgossip.protocol.membership.leases import Leases
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import MemberMetadata, kinds_of
 from ringgossip.protocol.membership.remembered import RememberedMembers
@@ -225,6 +226,12 @@ class Machines:
     ) -> None:
         """Construct membership, and the policy's view of the members."""
         self.extensions = TokenExtensions(signer=self.signer, flags=restored.flags)
+        self.leases = Leases(
+            me=self.me,
+            extensions=self.extensions,
+            certificate_of=self.catalog.certificate,
+            flags=restored.flags,
+        )
         self.rules = Rules(
             settings=self.settings.rules,
             timing=self.settings.replicas,
@@ -251,7 +258,7 @@ class Machines:
             rng=self._rng,
             certificates=self.catalog.certificate,
             ended=self.catalog.revocation,
-            extended=self.extensions.extended,
+            extended=self.leases.extended,
             catalog_root=self.outline.root,
             choose=choose,
         )
@@ -818,7 +825,10 @@ class Machines:
             for certificate in self.catalog.certificates()
             if certificate.retires or certificate.generation > 1
         ]
-        return [*ending, *self.extensions.orders()]
+        orders = [*ending, *self.extensions.orders()]
+        if renewals := self.extensions.packed_renewals():
+            orders.append(renewals)
+        return orders
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
         """Return the optional catalog sets that both this node and the member support."""
@@ -861,7 +871,7 @@ class Machines:
         return peer is not None and any(self.serving.is_sending(peer, root, since) for root in roots)
 
     def _has_token_expired(self, now: float) -> bool:
-        ours = self.extensions.extended(self.signer.certificate)
+        ours = self.leases.extended(self.signer.certificate)
         return ours.grant is not None and self.clock.wall(now) > ours.not_after
 
     def _is_needed_as_source(self, peer: PeerId) -> bool:

@@ -47,11 +47,11 @@ def on_objects_read(m: Machines, notice: BucketRead, now: float) -> Out:
 
 
 def _admit_certificate_or_extension(m: Machines, der: bytes, now: float) -> Out:
-    """Apply an object as a certificate, or else as a token's extension. Report one that is neither."""
+    """Apply an object as a certificate, or else as an order about tokens. Report one that is neither."""
     try:
         return on_certificates.store_certificate(m, m.signer.read_certificate(der), now)
     except PeerMisbehaved:
-        out, fault = on_certificates.apply_extensions(m, [der], None, now)
+        out, fault = on_certificates.apply_order(m, der, now)
     if fault:
         warning = "an object in orders/ is not an order of this cluster's authority; it is ignored"
         return m.bucket.access.fault(b"", warning, now)
@@ -82,7 +82,7 @@ def _addresses_to_dial(m: Machines, members: Iterable[tuple[bytes, bytes]], now:
             continue
         if m.catalog.revocation(certificate):
             continue
-        if expired(m.extensions.extended(certificate), m.clock.wall(now)):
+        if expired(m.leases.extended(certificate), m.clock.wall(now)):
             continue
         if metadata.name == m.name or metadata.peer in m.membership.alive():
             continue

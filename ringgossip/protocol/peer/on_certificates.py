@@ -4,12 +4,11 @@ The proof of a revocation is itself a certificate: either the authority's order 
 a later generation for the same name.
 """
 
-from collections.abc import Iterable
-
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import CertificateExpires, NameTakenOver, NodeRetired
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import TOKEN_NAMES, NodeCertificate
+from ringgossip.identity.renewals import claimed_time
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import (
     LINK,
@@ -107,13 +106,21 @@ def _on_name_retired(m: Machines, order: NodeCertificate, now: float) -> Out:
     return out
 
 
-def apply_extensions(
-    m: Machines, orders: Iterable[bytes], sender: PeerId | None, now: float
-) -> tuple[Out, str]:
-    """Apply orders that extend tokens. Return the effects, and what is wrong with an order, if any."""
-    out, fault = m.extensions.received(orders, sender, m.dialing.peers())
+def apply_order(m: Machines, order: bytes, now: float) -> tuple[Out, str]:
+    """Apply an extension or a renewal list. Return the effects, and what is wrong with it, if anything."""
+    if claimed_time(order) is None:
+        return _apply_extensions(m, Extensions((order,)), None, now)
+    return _apply_extensions(m, Extensions((), renewals=order), None, now)
+
+
+def _apply_extensions(m: Machines, message: Extensions, sender: PeerId | None, now: float) -> tuple[Out, str]:
+    out, fault = m.extensions.received(message, sender, m.dialing.peers())
     if out:
         m.bucket.discovery.orders_changed(now)
+        for peer in m.membership.alive():  # A new list may be the first to have their token.
+            out += m.leases.seen(peer, now)
+    out += m.leases.report_received(message.leases, now)
+    if out:
         out += m.membership.credentials_changed(now)
     return out, fault
 
@@ -121,8 +128,8 @@ def apply_extensions(
 def on_extensions_received(
     m: Machines, message: Extensions, sender: PeerId, source: Source, now: float
 ) -> Out:
-    """Apply the orders that a member sent."""
-    out, fault = apply_extensions(m, message.orders, sender, now)
+    """Apply the orders and the leases that a member sent."""
+    out, fault = _apply_extensions(m, message, sender, now)
     if fault:
         out += on_members.on_protocol_violation(m, sender, fault, now)
     return out

@@ -122,7 +122,7 @@ def on_hello(m: Machines, hello: Hello, sender: PeerId, source: Source, now: flo
         return out
     out += m.clock.greeted(sender, now)
     out += m.absent_holders.on_peer_greeted(sender, now)
-    out += m.extensions.greeted(sender, m.clock.wall(now))
+    out += m.extensions.greeted(sender, m.leases.report(now))
     out += m.anti_entropy.greeted(sender)
     out += m.key_rotation.greeted(sender)
     return out

@@ -38,6 +38,7 @@ def on_member_up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.bucket.fetches.member_up(now)
     m.announcing.check_now(now)
     out = retry_peer(m, notice.peer, now)
+    out += m.leases.seen(notice.peer, now)
     out += check_bucket_access(m, notice.peer, now)
     return out
 

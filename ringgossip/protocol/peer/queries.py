@@ -17,6 +17,7 @@ from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
+from ringgossip.identity.renewals import Renewals
 from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.catch_up import Contacts
 from ringgossip.protocol.catalog.pointer_rules import PointerRules
@@ -26,6 +27,7 @@ from ringgossip.protocol.lateness import MissingVersions
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import LEAF, max_streams
 from ringgossip.protocol.membership.releases import too_old
+from ringgossip.protocol.membership.remembered import HEAD_START_IN_COMPANY
 from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
@@ -102,7 +104,8 @@ class Queries(MemberQueries):
         self.revocation = m.catalog.revocation  # the order or newer certificate that ends a certificate
         self.retired_generation = m.catalog.retired
         self.retired_certificates = m.catalog.retired_certificates
-        self.extended = m.extensions.extended  # a certificate with the expiry that is in force
+        self.extended = m.leases.extended  # a certificate with the expiry that is in force
+        self.lease_of = m.leases.end_of
         self.extension_of = m.extensions.extension_of
         self.extension_orders = m.extensions.orders
         self.reader_of = m.rules.reader_of
@@ -365,11 +368,15 @@ class Queries(MemberQueries):
         return names - {member.name for member in self.refused_members()}
 
     def token_expiry(self, token: str) -> int:
-        """Return when a token's nodes expire, in Unix seconds; 0 if no node is known to have used it."""
+        """Return when a token ends, in Unix seconds; 0 if no node is known to have used it."""
         for certificate in self._m.catalog.certificates():
             if certificate.grant and certificate.grant.token == token:
-                return self.extended(certificate).not_after
+                return self._m.extensions.extended(certificate).not_after
         return 0
+
+    def renewals(self) -> Renewals | None:
+        """Return the authority's latest list of renewed tokens, if there is one."""
+        return self._m.extensions.renewals
 
     # --- the catalog --------------------------------------------------------------------------------
 
@@ -549,6 +556,7 @@ class Queries(MemberQueries):
             *m.explainer.problems(now),
             *m.quotas.problems(),
             *m.token_admission.problems(self._tokens_in_use),
+            *m.leases.problems(self.alive(), lambda name: self._is_down(name, now), now),
             *m.repair.problems(now),
             *m.absent_holders.problems(now),
             *m.drain.problems(now),
@@ -565,6 +573,13 @@ class Queries(MemberQueries):
             *m.authorship.problems(),
             *m.authorship.models_gone_back(now),
         ]
+
+    def _is_down(self, name: str, now: float) -> bool:
+        """Return whether a node is not live. One that we have not met since our start gets time to answer."""
+        peer = self.peer_named(name)
+        if peer is None:
+            return now >= self._m.started_at + HEAD_START_IN_COMPANY
+        return not self._m.membership.is_live(peer)
 
     def _tokens_in_use(self) -> set[str]:
         """Return the tokens with which the living members have joined."""

@@ -1,0 +1,196 @@
+"""Leases: how long a token node stays a member while the authority's key is gone.
+
+**A node of a renewed token is a member until that token ends, or until 30 days after a member last saw it,
+whichever is later.** While the key's peer runs, it keeps the token valid, and leases decide nothing.
+
+- A token is *renewed* if the latest renewal list has it (`identity/renewals.py`). A token that the key's peer
+  has given up is missing from every later list, so its nodes have no lease, whatever happens to that peer.
+- A lease belongs to one certificate, and so to one node key, which TLS verifies. Only a member gets one. The
+  holder of an ended token can sign new certificates with any date, but no peer has seen them.
+- Neighbours report their leases to each other, so a peer that was off accepts the nodes that joined
+  meanwhile. They send the time that is left, so their clocks need not agree.
+- A peer that was off saw nobody. The nodes that it saw on its last day get one more day to return, so a
+  cluster survives being switched off for longer than a lease.
+
+A member can report a false lease, but only for a renewed token, which a running authority would extend
+anyway. Revocations are checked apart from all dates. Records do not depend on leases.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from ringgossip._base.text import utc_text
+from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import NodeCertificate, expired
+from ringgossip.problems import NOTE, Problem, problem
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.core import LINK, Out, PersistFlag, Send
+from ringgossip.protocol.membership.member_states import LENIENT
+from ringgossip.protocol.token_extensions import TokenExtensions
+from ringgossip.wire.messages import MAX_LEASES, Extensions
+
+_DAY: Final = 86_400
+LEASE: Final = 30 * _DAY
+GRACE: Final = _DAY  # for the nodes that we saw last, after we were off
+_STEP: Final = 3600  # A lease is rewritten when it gains this many seconds. Reports are this far apart.
+_MISSED_RENEWAL: Final = _DAY + _STEP  # The key's peer signs a list every day.
+
+
+class Leases:
+    """The end of each lease, by our own clock."""
+
+    def __init__(
+        self,
+        *,
+        me: PeerId,
+        extensions: TokenExtensions,
+        certificate_of: Callable[[PeerId], NodeCertificate | None],
+        flags: flag_rows.FlagRows,
+    ) -> None:
+        """`flags` are the persisted flags of earlier runs."""
+        self._me = me
+        self._extensions = extensions
+        self._certificate_of = certificate_of
+        self._ends = flag_rows.leases(flags)
+        self._swept_at = flag_rows.leases_swept_at(flags)  # We were running then, and not an hour later.
+        self._offset: float | None = None  # wall clock minus monotonic clock; None before the first reading
+
+    # --- the rule ---------------------------------------------------------------------------------
+
+    def extended(self, certificate: NodeCertificate) -> NodeCertificate:
+        """Return `certificate` with the end that is in force: its own, an extension's, or its lease's."""
+        certificate = self._extensions.extended(certificate)
+        lease = self._ends.get(certificate.peer_id, 0)
+        if lease > certificate.not_after and self.is_renewed(certificate):
+            return replace(certificate, not_after=lease)
+        return certificate
+
+    def is_renewed(self, certificate: NodeCertificate) -> bool:
+        """Return whether the key's peer was extending this node's token when it was last heard from."""
+        grant, renewals = certificate.grant, self._extensions.renewals
+        if grant is None:
+            return False
+        end = self._extensions.extended(certificate).not_after
+        if renewals is not None and grant.token in renewals.ends:
+            return end <= renewals.ends[grant.token]  # The user has chosen any later end, with `extend`.
+        # The key's peer may have been lost before it could list a new token.
+        is_newer_than_list = renewals is None or grant.not_before + LENIENT >= renewals.signed_at
+        return grant.is_renewed and is_newer_than_list and end == certificate.not_after
+
+    def end_of(self, peer: PeerId) -> int:
+        """Return the end of a node's lease in Unix seconds; 0 if it has none."""
+        return self._ends.get(peer, 0)
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def clock_read(self, wall: float, alive: Sequence[PeerId], linked: Sequence[PeerId], now: float) -> Out:
+        """Take a reading of our wall clock, and renew the leases of the members that are `alive`."""
+        self._offset = wall - now
+        out: Out = []
+        is_sweep_due = not 0 <= wall - self._swept_at < _STEP
+        if is_sweep_due and self._ends:
+            out += self._sweep(int(wall))
+        for peer in alive:
+            out += self.seen(peer, now)
+        if is_sweep_due and (report := self.report(now)):
+            out += [Send(peer, Extensions((), leases=report), LINK) for peer in linked]
+        return out
+
+    def seen(self, peer: PeerId, now: float) -> Out:
+        """Renew the lease of a member that is alive, and ours, since that member sees us too."""
+        if self._offset is None or peer == self._me:
+            return []
+        wall = int(now + self._offset)
+        out: Out = []
+        for node in (peer, self._me):
+            certificate = self._certificate_of(node)
+            if certificate is None or not self.is_renewed(certificate):
+                continue
+            if not expired(self.extended(certificate), wall):
+                out += self._prolong(node, wall + LEASE, wall)
+        return out
+
+    def report_received(self, report: Iterable[tuple[bytes, int]], now: float) -> Out:
+        """Adopt the leases that a neighbour reports, where they end later than ours."""
+        if self._offset is None:
+            return []
+        wall = int(now + self._offset)
+        out: Out = []
+        for peer, seconds_left in report:
+            if peer in self._ends or len(self._ends) < MAX_LEASES:
+                out += self._prolong(PeerId(peer), wall + min(seconds_left, LEASE), wall)
+        return out
+
+    def report(self, now: float) -> tuple[tuple[bytes, int], ...]:
+        """Return (node, seconds left) for our neighbours; nothing while the tokens are being extended."""
+        if self._offset is None:
+            return ()
+        wall = int(now + self._offset)
+        report = []
+        for peer, end in self._ends.items():
+            certificate = self._certificate_of(peer)
+            if certificate is None or end <= wall + GRACE:  # A day of grace does not mean that we saw it.
+                continue
+            token_end = self._extensions.extended(certificate).not_after
+            if token_end < wall + LEASE - _MISSED_RENEWAL and self.is_renewed(certificate):
+                report.append((peer, min(end - wall, LEASE)))
+        report.sort(key=lambda lease: -lease[1])
+        return tuple(report[:MAX_LEASES])
+
+    def _prolong(self, peer: PeerId, end: int, wall: int) -> Out:
+        if end < self.end_of(peer) + _STEP:
+            return []
+        out: Out = []
+        if not self._ends:  # No sweep has recorded that we run.
+            out.append(self._note_sweep(wall))
+        self._ends[peer] = end
+        return [*out, flag_rows.store_lease(peer, end)]
+
+    def _sweep(self, wall: int) -> Out:
+        """Adjust the leases to a pause or a step of the clock, and delete those that no longer count."""
+        out: Out = []
+        for peer, old_end in list(self._ends.items()):
+            end = min(old_end, wall + LEASE)  # The clock may have been set back.
+            was_seen_on_last_day = old_end - LEASE >= self._swept_at - _DAY
+            if was_seen_on_last_day:
+                end = max(end, wall + GRACE)
+            certificate = self._certificate_of(peer)
+            if end < wall or certificate is None or not self.is_renewed(certificate):
+                del self._ends[peer]
+                out.append(flag_rows.store_lease(peer, 0))
+            elif end != old_end:
+                self._ends[peer] = end
+                out.append(flag_rows.store_lease(peer, end))
+        return [*out, self._note_sweep(wall)]  # Last, so that a crash repeats the sweep.
+
+    def _note_sweep(self, wall: int) -> PersistFlag:
+        self._swept_at = wall
+        return flag_rows.store_leases_swept_at(wall)
+
+    # --- status -----------------------------------------------------------------------------------
+
+    def problems(self, alive: Sequence[PeerId], is_down: Callable[[str], bool], now: float) -> list[Problem]:
+        """Return what cannot be done without the key, if its peer is silent and members rely on leases."""
+        renewals = self._extensions.renewals
+        if renewals is None or self._offset is None:
+            return []
+        wall = now + self._offset
+        has_missed_renewal = wall > renewals.signed_at + _MISSED_RENEWAL
+        if not has_missed_renewal and not is_down(renewals.node):
+            return []
+        certificates = filter(None, map(self._certificate_of, alive))
+        ends = [
+            self._extensions.extended(member).not_after for member in certificates if self.is_renewed(member)
+        ]
+        if not ends:
+            return []
+        when = "are refused" if wall > min(ends) else f"are refused from {utc_text(min(ends))}"
+        found = problem(
+            "authority_absent",
+            f"the cluster's key, last used on {renewals.node}, is not heard from. Members go on, but without "
+            "it you cannot make, extend or revoke a token, or enroll, retire or revoke a machine. Machines "
+            f"that are new, or absent for {LEASE // _DAY} days, {when}",
+            f"start {renewals.node}, or see `ringgossip help back-up-keys-and-recover`",
+        )
+        return [found if has_missed_renewal else found._replace(severity=NOTE)]
