@@ -338,6 +338,10 @@ class Verbs:
         Raises `UsageError` for an invalid order, and for a token that was revoked.
         """
 
+    @immediate()
+    def token_state(self, name: str) -> dict[str, Any]:
+        """Return whether the token of this name is `revoked`, and `extended_until` in Unix seconds, or 0."""
+
     @immediate(key="waits_for")
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the authority's signed order to rotate the gossip key. It is gossiped to every peer.

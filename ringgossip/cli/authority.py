@@ -9,6 +9,7 @@ from click.core import ParameterSource
 
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, default_data, token_copy
 from ringgossip._base.text import quoted, utc_text
+from ringgossip.cli.join_token import stored_token, working_token
 from ringgossip.cli.options import (
     data_option,
     duration,
@@ -23,7 +24,6 @@ from ringgossip.errors import PeerGone, UsageError
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import Rights
-    from ringgossip.identity.tokens import Token
 
 
 def locate(path: Path | None, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
@@ -251,8 +251,9 @@ def token_command(
 ) -> None:
     """Print the cluster's join token, or make a new one. Machines use it with `ringgossip join`.
 
-    Alone, or with -o, this gives the token that `ringgossip start` made. With DIR, or with an option that
-    describes a token, it makes a new one, signed by the authority in DIR or by that of the local peer.
+    Alone, or with -o, this gives the token that `ringgossip start` made, or replaces it if it was revoked.
+    With DIR, or with an option that describes a token, it makes a new one, signed by the authority in DIR or
+    by that of the local peer.
 
     Keep a token secret: anyone who has it can start peers. One token serves many machines; each generates its
     own key. When a token expires, all its peers leave the cluster. The local peer prevents that by extending
@@ -279,7 +280,7 @@ def token_command(
             reads=read_rights(reads, "--reads") if reads else usual_reads,
         )
     else:
-        token = _join_token(authority.parent)
+        token = working_token(authority.parent)
     name, ends = token.grant.token, None if peer_extends else utc_text(token.grant.not_after)
     if output is not None:
         write_token(output, token.text(), authority)
@@ -317,20 +318,8 @@ def _usual_rights(data: Path) -> tuple["Rights", "Rights"]:
 
     if not os.path.lexists(data / JOIN_TOKEN):
         return DEFAULT_RIGHTS, None
-    grant = _join_token(data).grant
+    grant = stored_token(data).grant
     return grant.may, grant.reads
-
-
-def _join_token(data: Path) -> "Token":
-    """Return the token that `start` wrote into this data folder."""
-    from ringgossip.identity.tokens import read_token, token_text
-
-    if not os.path.lexists(data / JOIN_TOKEN):
-        raise UsageError(
-            f"there is no {data / JOIN_TOKEN}: run this on the machine that runs `ringgossip start`, "
-            "or make a new token with `ringgossip token DIR`, where DIR is the authority's folder"
-        )
-    return read_token(token_text(data / JOIN_TOKEN))
 
 
 def _is_extended_there(file: Path, authority: Path) -> bool:

@@ -131,11 +131,11 @@ class Joining:
                 _leave_cluster(data, before.cluster)
         try:
             text = text or ("" if self._file is None else token_text(self._file))  # A pipe is read only once.
-            joined = self._take(text, data, lambda: _stored_orders(data, self._file is None))
+            joined = self._take(text, data, lambda: stored_orders(data, self._file is None))
         except RinggossipError as error:
             if self._file is None or (before := joined_before(data / CREDENTIALS)) is None:
                 raise
-            if not isinstance(error, _PeerRuns):
+            if not isinstance(error, PeerRuns):
                 self._report(error)
             joined = before
         return data, joined
@@ -226,12 +226,15 @@ def _is_default_port_taken(config: PeerConfig) -> bool:
     return False
 
 
-class _PeerRuns(OperationFailed):
+class PeerRuns(OperationFailed):
     """A running peer has the orders, and decides about its token file itself."""
 
 
-def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
-    """Return the orders in the index of a peer that is not running; none if there is no readable index."""
+def stored_orders(data: Path, may_be_unknown: bool) -> Orders:
+    """Return the orders in the index of a peer that is not running; none if there is no readable index.
+
+    Raises `PeerRuns` if a peer holds the index, unless the orders `may_be_unknown`.
+    """
     from ringgossip.protocol.flag_rows import extension_orders, leases
     from ringgossip.storage.index import tables
 
@@ -242,7 +245,7 @@ def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
             ders, flags = tables.certificates(index), tables.flags(index)
     except sqlite3.Error as error:
         if sqlite_code(error) == "SQLITE_BUSY" and not may_be_unknown:
-            raise _PeerRuns(f"a peer runs on {data}") from None
+            raise PeerRuns(f"a peer runs on {data}") from None
         return Orders()
     revoked = set()
     for der in ders:

@@ -108,6 +108,7 @@ class Peer:
         self.gone_nodes = membership.gone_nodes
         self.retire = membership.retire
         self.extend = membership.extend
+        self.token_state = membership.token_state
         self.new_gossip_key = membership.new_gossip_key
 
     @property

@@ -77,6 +77,8 @@ class TokenKeeper:
             raise UsageError(f"{name} belongs to another cluster: {remedy}")
         if not self._peer.orders().is_revoked(name):
             return token
+        if file.name == JOIN_TOKEN:
+            raise UsageError(f"{name} was revoked: `ringgossip token` replaces it")
         if not self._is_copy(file, token):
             raise UsageError(f"{name} was revoked: {remedy}")
         file.unlink()

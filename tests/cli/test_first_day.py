@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -20,9 +20,9 @@ from ringgossip.cli.peer_options import folder_flags
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import OperationFailed
-from ringgossip.identity.authority import create_cluster, enroll, retire
+from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
 from ringgossip.identity.credentials import Credentials
-from ringgossip.identity.tokens import join, make_token, read_token
+from ringgossip.identity.tokens import Token, join, make_token, read_token
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
@@ -126,6 +126,56 @@ async def test_copy_of_a_token_is_deleted_once_it_is_revoked() -> None:
         peer.retire(retire(Path("a/authority"), name)[0])
         TokenKeeper(peer, Credentials.load(config.credentials).certificate).check()
     assert not token_copy(config.data, name).exists()
+
+
+def first_token() -> Token:
+    token = make_token(Path("a/authority"), "own-*", validity=None, seeds=("127.0.0.1:1",), reads=("models",))
+    Path("a/join.token").write_text(token.text())
+    return token
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("words", [["token"], ["token", "-o", "next.token"]])
+async def test_revoked_token_is_replaced_once(words: list[str], is_running: bool, capsys: Captured) -> None:
+    config, old = first_node(), first_token()
+
+    async def hand_out() -> Token:
+        assert await trio.to_thread.run_sync(main, words) == 0
+        return read_token(capsys.readouterr().out or Path("next.token").read_text())
+
+    async with AsyncExitStack() as stack:
+        peer = await stack.enter_async_context(open_peer(config))
+        assert (await hand_out()).grant == old.grant
+        peer.retire(retire(Path("a/authority"), old.grant.token)[0])
+        if not is_running:
+            await stack.aclose()
+        new = await hand_out()
+        assert (await hand_out()).grant == new.grant != old.grant
+    assert (new.names, new.grant.may, new.grant.reads) == (old.names, old.grant.may, old.grant.reads)
+    assert new.grant.is_renewed and read_token(Path("a/join.token").read_text()).grant == new.grant
+
+
+@pytest.mark.trio
+async def test_revoked_token_is_withheld_if_the_authority_is_elsewhere(capsys: Captured) -> None:
+    config, old = first_node(), first_token()
+    async with open_peer(config) as peer:
+        peer.retire(retire(Path("a/authority"), old.grant.token)[0])
+    Path("a/authority").rename("laptop")
+    assert main(["token", "-o", "next.token"]) == 1
+    assert "revoked" in capsys.readouterr().err and not Path("next.token").exists()
+
+
+@pytest.mark.trio
+async def test_expired_token_is_withheld_until_its_peer_extends_it(set_date_ahead, capsys: Captured) -> None:
+    config, old = first_node(), first_token()
+    set_date_ahead(40 * DAY)
+    assert main(["token", "--data", "a"]) == 1
+    assert not capsys.readouterr().out
+    async with open_peer(config):
+        assert await trio.to_thread.run_sync(main, ["token", "-o", "next.token"]) == 0
+    assert main(["token"]) == 0
+    assert read_token(capsys.readouterr().out).grant == old.grant
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.clock import wall_time
+from ringgossip.identity.extension import claimed_by
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.results import overview_to_json, reach_to_json
@@ -102,6 +103,12 @@ class MembershipVerbs:
         self._engine.perform(effects)
         not_after = max(extension.not_after, core.query.token_expiry(extension.token))
         return Extended(extension.token, not_after, [])
+
+    def token_state(self, name: str) -> dict[str, Any]:
+        """Return whether the token of this name is `revoked`, and `extended_until` in Unix seconds, or 0."""
+        query = self._engine.core.query
+        ends = dict(map(claimed_by, query.extension_orders()))
+        return {"revoked": bool(query.retired_generation(name)), "extended_until": ends.get(name, 0)}
 
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the cluster authority's signed order to rotate the gossip key."""
