@@ -226,6 +226,19 @@ def test_suggested_folders_follow_role_and_routing(tmp_path: Path, node: str, sh
 
 
 @pytest.mark.parametrize(
+    ("keys", "shares_candidates"),
+    [
+        ("role: gpu_selfplay, training_enabled: true", True),
+        ("role: gpu_selfplay, training_enabled: false", False),
+        ("role: gpu_training, training_enabled: false", True),  # It may still promote a model.
+    ],
+)
+def test_host_that_trains_shares_its_candidates(tmp_path: Path, keys: str, shares_candidates: bool) -> None:
+    config = folders_of(tmp_path, "a", f"hosts:\n  a: {{{keys}}}\n")
+    assert any(share.kind == "models" and share.mirror for share in config.share) == shares_candidates
+
+
+@pytest.mark.parametrize(
     ("keys", "games", "models"),
     [
         ("ringrift_path: /w/service/", "/w/service/data/games", "/w/service/models"),

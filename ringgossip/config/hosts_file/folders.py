@@ -102,7 +102,7 @@ def suggest_share(host: HostRules) -> list[FolderEntry]:
     ]
     if merged:
         entries.append(merged)
-    if host.role in ("training", "coordinator"):
+    if host.makes_models:
         share_models = partial(_entry, "models", folders["models"], sidecars=[".sha256"])
         entries += [
             # No mirror: a deleted model stays listed.

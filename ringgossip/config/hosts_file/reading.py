@@ -42,7 +42,6 @@ Check = Callable[[Any], Any]
 HOST_SILENT = {
     "is_container": "a peer that can only dial out can still serve data",
     "selfplay_enabled": "the role says what a node takes",
-    "training_enabled": "the role says what a node takes",
     "data_server_port": "`chunks:` in node.yaml serves files, over HTTPS",
 }
 
@@ -205,6 +204,7 @@ HOST: dict[str, Check] = {
     "needs_userspace_tailscale": truth,
     "socks5_port": _between(1, 65535, whole=True),
     "p2p_enabled": truth,
+    "training_enabled": truth,
     "skip_sync_receive": truth,
     "is_coordinator": truth,
     "use_external_storage": truth,
@@ -403,6 +403,7 @@ class _Reader:
             path=found.get("ringrift_path", ""),
             storage_paths=found.get("storage_paths", {}),
             external_storage=found.get("use_external_storage"),
+            training_enabled=found.get("training_enabled", False),
             their_role=found.get("role", ""),
             collects=found.get("consolidation_enabled"),
         )

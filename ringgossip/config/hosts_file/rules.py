@@ -50,6 +50,7 @@ class HostRules:
     path: str = ""  # its `ringrift_path`
     storage_paths: Mapping[str, str] = field(default_factory=dict, hash=False)
     external_storage: bool | None = None  # The host's `use_external_storage` value; None if not set.
+    training_enabled: bool = False  # It gets training jobs, whatever its role.
     their_role: str = ""  # the role as written in the file
     collects: bool | None = None  # The host's `consolidation_enabled` value; None if not set.
 
@@ -57,6 +58,11 @@ class HostRules:
     def provider(self) -> str:
         """The provider, taken from the prefix of the host's name."""
         return provider_of(self.name)
+
+    @property
+    def makes_models(self) -> bool:
+        """Whether programs on this host may write models and training arrays."""
+        return self.training_enabled or self.role in ("training", "coordinator")
 
 
 @dataclass(frozen=True, slots=True)
