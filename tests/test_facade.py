@@ -6,7 +6,7 @@ import pickle
 import sqlite3
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ import pytest
 import trio
 
 import ringgossip
+from ringgossip.config import load_config
 from ringgossip.embedded.loops import in_thread, sleep
 from ringgossip.errors import PeerGone, TimedOut, UsageError
 from ringgossip.facade import (
@@ -236,6 +237,25 @@ def test_requests_responses_and_stats(pair: Pair, tmp_path: Path, monkeypatch: p
     stats = facade.get_stats()
     assert [stats[key] for key in ("total_syncs", "total_errors", "total_bytes")] == [3, 1, 200]
     assert (stats["status"], stats["healthy_hosts"]) == ("running", 2)
+
+
+@pytest.mark.slow
+def test_only_wanted_games_are_pending(tmp_path: Path) -> None:
+    make_cluster(tmp_path, "author", "reader")
+    with ExitStack() as stack:
+        author = PeerProcess(write_config(tmp_path, "author", copies=0)).ready()
+        stack.callback(author.kill)
+        reader = PeerProcess(
+            write_config(tmp_path, "reader", seeds=[author.address], want=[], copies=0)
+        ).ready()
+        stack.callback(reader.kill)
+        author.client.publish("games", add_games(tmp_path / "played.db", 5))
+        until(lambda: reader.client.artifacts("games"))
+        daemon = AutoSyncDaemon(data=reader.data)
+        assert daemon.get_status()["pending_games"] == 0
+        author.kill()
+        reader.client.reload(load_config(write_config(tmp_path, "reader", want=["games"], copies=0)))
+        assert daemon.get_status()["pending_games"] == 5
 
 
 def test_daemon_answers_supervisors_and_monitors(pair: Pair, tmp_path: Path) -> None:

@@ -419,6 +419,10 @@ class Verbs:
 
     # --- for the facade ---------------------------------------------------------------------------
 
+    @immediate()
+    def pending(self, kind: str) -> list[Artifact]:
+        """Return the listed artifacts that this node lacks and wants, now or once its disk has room."""
+
     @waiting()
     def shared_as(self, kind: str, path: FilePath) -> dict[str, Any]:
         """Return the `path`, `name` and `metadata` that `share:` gives a file; empty if it is not shared."""

@@ -234,24 +234,24 @@ class AutoSyncDaemon:
 
     @builtin_errors
     def get_status(self) -> dict[str, Any]:
-        """Return `node_id`, `running`, `pending_games` and `stats`. Counts cover other nodes' artifacts."""
+        """Return `node_id`, `running`, `pending_games` and `stats`. Counts cover other nodes' artifacts.
+
+        Only games that this node wants are pending, so an idle player reports 0.
+        """
         peer = self._local.running()
         if peer is None:
             return {"running": False, "stats": {}}
         status, metrics = peer.status(), self.get_metrics()
         others = [each for each in peer.artifacts() if each.origin != status["node"]]
-
-        def games(complete: bool) -> int:
-            return sum(games_in(each) for each in others if each.complete == complete)
-
+        pending = [each for each in peer.pending("games") if each.origin != status["node"]]
         ago = status["sync"]["last_completed_seconds_ago"]
         return {
             "node_id": status["node"],
             "running": True,
-            "pending_games": games(complete=False),
+            "pending_games": sum(map(games_in, pending)),
             "stats": {
                 **{key: metrics[key] for key in ("total_syncs", "successful_syncs", "failed_syncs")},
-                "games_synced": games(complete=True),
+                "games_synced": sum(games_in(each) for each in others if each.complete),
                 "models_synced": sum(each.kind == "models" and each.complete for each in others),
                 "bytes_transferred": metrics["total_bytes_synced"],
                 "last_sync_time": 0.0 if ago is None else time.time() - ago,

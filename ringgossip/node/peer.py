@@ -66,6 +66,7 @@ class Peer:
         listing = ListingVerbs(engine, collector)
         self.artifacts = listing.artifacts
         self.artifact = listing.artifact
+        self.pending = listing.pending
         self.signed_by = listing.signed_by
         self.collected = listing.collected
         self.search = listing.search

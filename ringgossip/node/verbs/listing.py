@@ -48,6 +48,13 @@ class ListingVerbs:
         record = find_record(self._engine.core, ArtifactKey(self._engine.kind_of(kind), origin, name))
         return None if record is None else local_artifact(self._engine, record)
 
+    def pending(self, kind: str) -> list[Artifact]:
+        """Return the listed artifacts that this node lacks and wants, now or once its disk has room."""
+        query = self._engine.core.query
+        wanted = filter(query.wants_now_or_later, query.listed(self._engine.kind_of(kind)))
+        found = (local_artifact(self._engine, record) for record in wanted)
+        return [artifact for artifact in found if not artifact.complete]
+
     def signed_by(self, name: str, *, generation: int | None = None) -> list[Artifact]:
         """Return the listed artifacts that revoking a node or token would unlist."""
         records = self._engine.core.query.signed_by(name, generation)
