@@ -477,6 +477,20 @@ def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported()
     assert "is not an order" in core(world, 1).query.bucket_view(world.now).faults[0]
 
 
+def test_renewal_list_and_games_of_a_member_with_a_lease_survive_in_the_bucket() -> None:
+    rented = spec("rented", KEYS, joined=True, certificate_life=100.0)
+    world = started(spec("a", KEYS), rented, spec("new", KEYS), first=2)
+    renewals = world.authority.list_renewals("first", {"token-simulated": EPOCH + 100}, EPOCH)
+    give_input(world.nodes[0], core(world, 0).extension_found, renewals.packed)
+    world.run(200.0)
+    publish(world, 1, "games", "games.db")
+    give_back(world, 0, 1)
+    world.start(2)
+    world.run(30.0)
+    assert "new" in holders(world, "games", "rented", "games.db")
+    assert core(world, 2).query.renewals() == renewals
+
+
 def test_forged_member_is_not_dialled() -> None:
     world = started(spec("a", KEYS), spec("new", KEYS), first=1, seeds=())
     data, at = bucket_of(world).objects["members/a"]
