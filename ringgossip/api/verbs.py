@@ -346,6 +346,10 @@ class Verbs:
         Raises `UsageError` for an invalid order, and for a token that was revoked.
         """
 
+    @immediate()
+    def token_state(self, name: str) -> dict[str, Any]:
+        """Return whether the token of this name is `revoked`, and `extended_until` in Unix seconds, or 0."""
+
     @immediate(key="waits_for")
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the authority's signed order to rotate the gossip key. It is gossiped to every peer.
@@ -422,6 +426,10 @@ class Verbs:
         """
 
     # --- for the facade ---------------------------------------------------------------------------
+
+    @immediate()
+    def pending(self, kind: str) -> list[Artifact]:
+        """Return the listed artifacts that this node lacks and wants, now or once its disk has room."""
 
     @waiting()
     def shared_as(self, kind: str, path: FilePath) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from ringgossip._base.volumes import Volume
 from ringgossip.api.client import Client
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
+from ringgossip.identity.renewals import Renewals
 from ringgossip.identity.tokens import Orders
 from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
@@ -65,6 +66,7 @@ class Peer:
         listing = ListingVerbs(engine, collector)
         self.artifacts = listing.artifacts
         self.artifact = listing.artifact
+        self.pending = listing.pending
         self.signed_by = listing.signed_by
         self.collected = listing.collected
         self.search = listing.search
@@ -108,6 +110,7 @@ class Peer:
         self.gone_nodes = membership.gone_nodes
         self.retire = membership.retire
         self.extend = membership.extend
+        self.token_state = membership.token_state
         self.new_gossip_key = membership.new_gossip_key
 
     @property
@@ -153,7 +156,18 @@ class Peer:
     def orders(self) -> Orders:
         """Return what this peer knows of revoked and extended tokens."""
         query = self._engine.core.query
-        return Orders(lambda token: bool(query.retired_generation(token)), query.extension_orders())
+        return Orders(
+            lambda token: bool(query.retired_generation(token)), query.extension_orders(), query.lease_of
+        )
+
+    def renewals(self) -> Renewals | None:
+        """Return the latest list of renewed tokens that this peer knows."""
+        return self._engine.core.query.renewals()
+
+    def renew(self, renewals: Renewals) -> None:
+        """Submit the authority's list of renewed tokens. It is gossiped to every peer."""
+        self._engine.require_open()
+        self._engine.perform(self._engine.core.extension_found(renewals.packed, trio.current_time()))
 
     def blocking(self) -> Client:
         """Return a client for this peer, for other threads. A call from the trio thread would time out."""
