@@ -333,6 +333,8 @@ class SharedFolder:
         being_read = {wal.inode for wal in self.attempts.stray_wals.by_name.values()}
         reasons = {}
         for name, wal in islice(self.scanner.odd.lone_wals.items(), MAX_SKIPPED):
+            if name in self.settling.departing:
+                continue
             record = self._names.records.listed(name)
             if wal.inode not in being_read and (record is None or record.attrs.modified_ns < wal.mtime):
                 reasons[f"{name}-wal"] = (
