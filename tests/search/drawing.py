@@ -5,8 +5,8 @@ Those four and two others run `start` and `join`, with default settings. In one,
 (`commits.py`), or two jobs share a mirror (`series.py`). In every other ten, the kind `files` has a name of
 the user's. Every seventh seed has network volumes.
 
-Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, four in 23 have
-replaced hosts, lost keepers or a busy disk (`replacements.py`), and two have a queue (`queues.py`).
+Every eleventh of a hunt has imported hosts (`hosts.py`). Of the others there, five in 23 have replaced hosts,
+rotated files, lost keepers or a busy disk (`replacements.py`), and two have a queue (`queues.py`).
 """
 
 import json
@@ -23,7 +23,7 @@ from tests.search.commits import draw_commits
 from tests.search.fleets import draw_fleet
 from tests.search.hosts import draw_hosts
 from tests.search.queues import draw_queue
-from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements
+from tests.search.replacements import draw_busy_disk, draw_keepers, draw_replacements, draw_rotations
 from tests.search.runs import draw_run, with_commands
 from tests.search.series import draw_series
 from tests.search.steps import Steps
@@ -39,6 +39,7 @@ _BY_REMAINDER = {  # of 23
     1: draw_replacements,
     4: draw_queue,
     7: draw_keepers,
+    9: draw_rotations,
     12: draw_replacements,
     15: draw_queue,
     18: draw_busy_disk,

@@ -1,8 +1,9 @@
-"""Stories of hosts that are replaced under their names, of keepers that are lost in turn, and of busy disks.
+"""Stories of hosts that are replaced or rotate their files, of keepers that are lost in turn, of busy disks.
 
 Their oracle counts the id of each game. A trainer's programs find none twice, and each game that was sent:
 
 - also if a new machine has since begun that file again, or its machine has gone back to a snapshot;
+- also if its file was offloaded, or was a database that has begun anew, right after its last game;
 - also if the trainer has joined only afterwards, or its own predecessor has played it.
 
 With `keep:`, a trainer's folders lack old games. Each must then have its copies in the data folders, also if
@@ -13,6 +14,7 @@ While a trainer's disk is busy, each growing file must keep advancing in its fol
 
 import json
 import math
+import shutil
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator
@@ -23,6 +25,7 @@ from random import Random
 import trio
 
 from ringgossip.bucket.restore import SQLITE
+from ringgossip.errors import RinggossipError
 from ringgossip.simulation.explore.drawing import Data
 from tests.helpers.virtual.commands import ImportedMachine
 from tests.helpers.virtual.files import files_in
@@ -34,6 +37,7 @@ from tests.search.hosts import COMMON, PLAYER, TRAINER, HostSteps, add_games, co
 from tests.search.oracle import Oracle
 
 DATABASE = "games/selfplay.db"  # Every host records into this path.
+ROTATIONS = ("offload", "delete", "archive", "rename", "copy", "checkout")
 _SENDING = 20  # seconds in which a game reaches the trainers that run
 _JOINING = 30  # seconds in which a new data folder gets the cluster's games
 _EVICTING = 100  # seconds in which `keep:` evicts what it may
@@ -97,6 +101,33 @@ class ReplacementSteps(HostSteps):
         touch(path)
         for (game_id,) in rows:
             self._history.games[game_id].is_deleted = True
+
+    async def rotate(self, machine: ImportedMachine, keys: Data) -> None:
+        """Record a last game into the file `name`, and make way for the next file, as `how` says."""
+        path, how = machine.games / keys["name"], keys["how"]
+        if machine.peer is None or not path.exists():
+            return
+        self._reached[f"file rotated by {how}"] += 1
+        if how == "checkout":
+            await trio.sleep(_SENDING / 2)
+            await machine.stop(cleanly=True)
+            path.unlink()
+            await self._start(machine, {})
+            return
+        await self._record_once(machine, keys | {"games": 1})
+        dated = f"day-{round(trio.current_time())}{path.suffix}"
+        if how == "offload":
+            with suppress(RinggossipError):
+                await machine.peer.offload("games", path, copies=1, timeout=_SENDING / 2)
+        elif how == "copy":
+            shutil.copy(path, path.with_name(dated))
+            path.unlink()
+        elif how == "rename":
+            path.rename(path.with_name(dated))
+        elif how == "archive":
+            path.rename(machine.disk / dated)
+        else:
+            path.unlink()
 
     async def mount_late(self, machine: ImportedMachine, keys: Data) -> None:
         """Start with a new data folder, and get the machine's own files back only after `seconds`."""
@@ -250,6 +281,32 @@ class _Drawing:
             self._now += _SENDING + 5
             self._step(word, host, **keys)
 
+    def rotations(self) -> Data:
+        """Let two hosts rotate their files, while trainers restart, are away, or are replaced."""
+        roles = {"a": TRAINER, "b": self._choice((PLAYER, TRAINER)), "c": PLAYER, "d": TRAINER}
+        for _ in range(self._choice((2, 3, 4))):
+            for host in "bc":
+                self._step("record", host, name=DATABASE, games=self._choice((1, 6, 30)))
+                self._step("record", host, name=self._lines, games=self._choice((1, 6)))
+            self._now += self._choice((4, 10, 30))
+            if self._chance(0.3):
+                self._step(
+                    self._choice(("crash", "restart")), self._choice("ad"), seconds=self._choice((1, 60))
+                )
+            hows = [self._choice(ROTATIONS) for _ in "bc"]
+            for host, how in zip("bc", hows, strict=True):
+                name = self._lines if how == "offload" and self._chance(0.4) else DATABASE
+                self._step("rotate", host, name=name, how=how)
+            self._now += _SENDING if {"offload", "checkout"} & set(hows) else self._choice((0.1, 2))
+        for host in "bc":
+            self._step("record", host, name=DATABASE, games=2)
+        if self._chance(0.4):
+            self._now += _REPAIRING
+            self._step(self._choice(("replace", "lose_data")), host := self._choice("acd"))
+            self._now += _JOINING
+            self._play(host)
+        return self._story([self._host(name, role) for name, role in roles.items()])
+
     def keepers(self) -> Data:
         """Let three trainers share a player's old games, and lose two of them in turn."""
         self._step("record", "p", name=DATABASE, games=6)
@@ -292,6 +349,10 @@ class _Drawing:
 
 def draw_replacements(seed: int) -> Data:
     return _Drawing(seed).replacements()
+
+
+def draw_rotations(seed: int) -> Data:
+    return _Drawing(seed).rotations()
 
 
 def draw_busy_disk(seed: int) -> Data:
