@@ -31,21 +31,21 @@ from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
 from ringgossip.content.successions import DECISION
-from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError, TimedOut, UsageError
+from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
-from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading, TruncatedSave, Unfinished
+from ringgossip.folders.sharing.reading import AS_IT_IS, Reading, TruncatedSave, Unfinished
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.pointer_texts import with_named_path
+from ringgossip.node.secret_check import IsSecret, SecretCheck
 from ringgossip.node.sharing.selection import excluded_inside, is_one_version, shared_names
 from ringgossip.node.truncated_models import Expectation, check_save
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.files.disk import only
-from ringgossip.storage.files.secret_files import secret_at
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback
 
 _SAVE_TICK = 0.002  # seconds. Records state their time in milliseconds.
@@ -106,14 +106,6 @@ class PathTaken(OperationFailed):
     """A listed name of ours is at, above or below this one. The publication can succeed once that ends."""
 
 
-class IsSecret(ArtifactRefused):
-    """The file is a token or a private key. The rest of its save is sent without it."""
-
-    def __init__(self, source: Path, reason: str) -> None:
-        super().__init__(f"{source} is never sent: {reason}")
-        self.reason = reason
-
-
 class OnlyACopy(Exception):
     """The file is not signed, because another author has published its content."""
 
@@ -133,6 +125,7 @@ class Publisher:
         # The queue of publications for each (kind, name). Each sets its event when it finishes.
         self._turns: dict[tuple[str, str], list[trio.Event]] = {}
         self._last_save_at = -math.inf
+        self._secrets = SecretCheck(engine)
 
     async def publish(self, batch: Sequence[Publication], readers: Workers, deadline: float) -> list[Outcome]:
         """Publish files with distinct names, reading them in `readers`; return each file's outcome."""
@@ -335,13 +328,14 @@ class Publisher:
                 f"{what.source} is collected from what others publish: "
                 "switch `collect:` on where it is wanted"
             )
-        if not self._is_listed(key.kind, key.name):  # Only a new or revived name can introduce a conflict.
+        is_listed = self._is_listed(key.kind, key.name)
+        if not is_listed:  # Only a new or revived name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name, ending))
         before = core.query.visible(key)
         recycle = before is not None and not core.query.is_pulled(before.root)
-        return partial(self._prepare, what, core.query.record(key), recycle)
+        return partial(self._prepare, what, core.query.record(key), recycle, is_listed)
 
-    def _prepare(self, what: Publication, known: Record | None, recycle: bool) -> Prepared:
+    def _prepare(self, what: Publication, known: Record | None, recycle: bool, is_listed: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         if what.prepared is not None:
             return what.prepared
@@ -356,18 +350,14 @@ class Publisher:
         ):
             raise OperationFailed(f"{kind} {name} was published from {before}: {remedy}")
         readable = Path(what.reading.moved_to or what.source)
+        self._secrets.before_reading(kind, name, what.source, readable)
         prepared = self._read(self._with_exclusions(what), known, recycle)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             # The next save has overtaken this one. A refusal would let the other files leave without it.
             failure = OperationFailed if what.earlier is None else Unfinished
             raise failure(f"{what.source} changed while it was read")
-        # The check follows the reading, so that it sees at least what was read. Opening a database here would
-        # drop the locks of a program that runs this peer in its own process.
-        is_database = prepared.evidence is Evidence.SNAPSHOT
-        if not is_database and (secret := secret_at(readable, prepared.size, self._engine.is_gossip_key)):
-            store.discard(prepared)
-            raise IsSecret(what.source, secret)
+        self._secrets.after_reading(prepared, what.source, known.root if known and is_listed else None)
         for share in self._engine.config.share:
             if share.mirrors_models and share.kind == kind and what.source == share.folder / name:
                 prepared = with_named_path(prepared, share.folder, readable, known)

@@ -56,7 +56,7 @@ class SharedDisk:
 
     def _verify_folder(self, record: Record, path: Path) -> None:
         try:
-            listing, signatures = list_source(path, record.chunk_size)
+            listing, signatures = list_source(record.kind, path, record.chunk_size)
             before = combine_signatures(path, listing, signatures)
             if self._verified.get(record.root) == (path, before):
                 return

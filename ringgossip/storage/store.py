@@ -202,6 +202,7 @@ class Store:
         self.disclose = self._holdings.undisclosed.discard
         self.temporary_path = self._publishing.temporary_path
         self.take_over = self._publishing.take_over
+        self.secret_in = self._publishing.secret_in
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older
         self.secure = self._publishing.private_copies.secure

@@ -106,8 +106,14 @@ class FileChanges:
         return name in self._findings.deliveries or self._settling.unfinished.get(name) == PARTLY_DELETED
 
     def shape(self, names: Iterable[str]) -> Shape:
-        """Count files by pattern, including those inside a folder that is one artifact."""
-        return shape_of(path for name in names for path in self._findings.paths_of(name))
+        """Count files by pattern, including those inside a folder that is one artifact.
+
+        A withheld file counts too. Otherwise a checkpoint would wait for its usual `training_args.bin`.
+        """
+        findings = self._findings
+        return shape_of(
+            path for name in names for path in findings.paths_of(name) + findings.secrets_of(name)
+        )
 
     def has_settled(self, name: str, now: float) -> bool:
         """Return whether a file has been unchanged for the settle time."""

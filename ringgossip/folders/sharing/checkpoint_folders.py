@@ -41,6 +41,7 @@ class ScannedFolder(NamedTuple):
     # The files that its last change gave a new mtime, each with whether its times suggest a `touch`.
     new_mtimes: Mapping[str, bool] = {}
     excluded: Mapping[str, Signature] = {}  # the files that `exclude:` leaves out
+    secrets: tuple[str, ...] = ()  # those that are left out as secrets
 
 
 def is_misjudged(name: str, folder: ScannedFolder, settling: Settling) -> bool:

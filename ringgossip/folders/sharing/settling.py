@@ -182,6 +182,10 @@ class ScanFindings:
         """Return the files of a folder that is one artifact; for a file, only itself."""
         return [name]
 
+    def secrets_of(self, name: str) -> list[str]:
+        """Return the files that are left out of such a folder, because they are secret."""
+        return []
+
     def is_marked(self, name: str, signature: Signature) -> bool:
         """Return whether the writer has shown that this state of the file is final."""
         return False

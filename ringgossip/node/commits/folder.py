@@ -39,6 +39,7 @@ from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.contents import begins_with
 from ringgossip.storage.files.disk import free_bytes, store_error
 from ringgossip.storage.files.secret_files import secret_at
+from ringgossip.storage.files.secret_scopes import secret_scope
 from ringgossip.storage.published.sources import is_missing
 
 _SCAN_INTERVAL: Final = 1.0
@@ -331,7 +332,10 @@ class CommittedFolder:
     def _secrets_among(self, top: Path, files: dict[str, FileState]) -> dict[str, str]:
         """Return name -> reason for the tokens and keys, which would make the whole commit fail. Blocks."""
         is_key = self._engine.is_gossip_key
-        reasons = {name: secret_at(top / name, file.signature.size, is_key) for name, file in files.items()}
+        single_files = (name for name, file in files.items() if not (name.endswith("/") or file.link_to))
+        reasons = {
+            name: secret_at(top / name, secret_scope(self.share.kind, name), is_key) for name in single_files
+        }
         return {name: why for name, why in reasons.items() if why}
 
     def left_out(self) -> list[Path]:

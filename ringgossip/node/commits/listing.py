@@ -118,7 +118,7 @@ def folder_state(share: ShareFolder, folder: Path, secrets: dict[str, str] | Non
     """Return the state of a folder that is one version; None if it has no file."""
     # One signature for each file. Combined, they show a change to any of them.
     listing, signatures = list_source(
-        folder, KINDS[share.kind].chunk_size, excluded_inside(share, folder), secrets
+        share.kind, folder, KINDS[share.kind].chunk_size, excluded_inside(share, folder), secrets
     )
     if not signatures:
         return None

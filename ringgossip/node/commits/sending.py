@@ -29,6 +29,7 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.commits.copies import PREFIX_BYTES, CommitCopies
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.node.secret_check import IsSecret
 from ringgossip.node.truncated_models import Expectation
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.published.prepared import Prepared
@@ -97,7 +98,10 @@ class Sender:
         # For each file, an error or its hashed content (`Prepared`), which must be published or discarded.
         read = await self._publisher.check(batch, self._workers, ending)
         try:
-            self._raise_first(batch, read)
+            # A log may get a token between the scan and its copy. The commit then goes without it.
+            checked = {what.name: file for what, file in zip(batch, read) if not isinstance(file, IsSecret)}
+            commit.files = {name: commit.files[name] for name in checked}
+            self._raise_first([what for what in batch if what.name in checked], list(checked.values()))
             with trio.CancelScope(shield=True):
                 async with self._journal:
                     # Update which signed files other machines have by now. `take_due` holds this commit back

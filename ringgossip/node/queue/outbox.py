@@ -43,7 +43,6 @@ from ringgossip.node.sharing.tree import Tree
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.disk import only, remove
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.files.secret_files import secret_at
 from ringgossip.storage.files.sqlite_files import is_journal, is_open_database
 from ringgossip.storage.queue.batch_files import pack, read_items
 from ringgossip.storage.queue.outbox_folder import delete_item, sync_deletions
@@ -228,9 +227,11 @@ class Outbox:
         temporary = store.temporary_path()
         try:
             earlier = self._files.latest(files)
+            is_gossip_key = self._engine.is_gossip_key
             packed = await self._thread.call(
-                partial(pack, temporary, self._number + 1, share.folder, files, earlier, self._why_secret)
+                partial(pack, temporary, self._number + 1, share.folder, files, earlier, is_gossip_key)
             )
+            self._secret_reasons |= packed.secret_reasons
             for path in packed.changed:
                 self._files.gone(path)
                 self._subscription.paths[path] = None
@@ -243,11 +244,6 @@ class Outbox:
             raise
         if not packed.items:
             await self._thread.call(partial(remove, temporary))
-
-    def _why_secret(self, file: Path, size: int) -> str:
-        why = secret_at(file, size, self._engine.is_gossip_key)
-        self._secret_reasons.add(why)
-        return why
 
     async def _sign(self, file: Path, items: list[Item]) -> None:
         slot = next(

@@ -45,7 +45,8 @@ from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.publisher import IsSecret, OnlyACopy, Outcome, PathTaken, Postponed, Publication
+from ringgossip.node.publisher import OnlyACopy, Outcome, PathTaken, Postponed, Publication
+from ringgossip.node.secret_check import IsSecret
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars

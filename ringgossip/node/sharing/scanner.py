@@ -263,6 +263,10 @@ class Scanner(ScanFindings):
         folder = self.folders.found.get(name)
         return [name] if folder is None else [name + path for path in folder.files]
 
+    def secrets_of(self, name: str) -> list[str]:
+        folder = self.folders.found.get(name)
+        return [] if folder is None else [name + path for path in folder.secrets]
+
     def _note_renames(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         file_events().take_rename(self.top)
         for name, signature in found.items():

@@ -1,7 +1,7 @@
 """Withdraw the secrets that this node has published, once, when a migration asks for it.
 
-A trainer mirrored its run folder before secrets were left out. Its `.env` and a token are still listed, so
-each new worker would get them. A scan does not notice, because the files have not changed.
+A trainer mirrored its run folder with a release that knew fewer secrets. Its job script with a token is still
+listed, so each new worker would get it. A scan does not notice, because the file has not changed.
 
 A withdrawal deletes nothing. A checkpoint folder with a secret is withdrawn only if a scan will publish it
 again without that; any other stays listed, and the log says so.
@@ -21,7 +21,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.selection import selection_of
-from ringgossip.storage.files.secret_files import CREDENTIALS, secret_at, secret_inside
+from ringgossip.storage.files.secret_files import CREDENTIALS, secret_in_start, secret_inside
+from ringgossip.storage.files.secret_scopes import secret_scope
 
 _BATCH = 500
 
@@ -60,7 +61,8 @@ def _secrets(engine: Engine, records: list[Record]) -> list[tuple[Record, str, b
             may_end = any(not share.commits for share in shares) and is_dir(path)
         else:
             reason = CREDENTIALS if _has_credentials_name(shares, path) else ""
-            reason = reason or secret_at(path, record.size, engine.is_gossip_key)
+            scope = secret_scope(record.kind, record.name)
+            reason = reason or secret_in_start(path, record.size, scope, engine.is_gossip_key)
             may_end = True
         if reason:
             found.append((record, reason, may_end))
@@ -80,5 +82,5 @@ def _has_credentials_name(shares: list[ShareFolder], path: Path) -> bool:
 def _secret_in_folder(engine: Engine, record: Record, path: Path) -> str:
     listing = engine.store.held_listing(record)
     files = () if listing is None else (entry for entry in listing.entries if entry.is_file)
-    secrets = (entry.path for entry in files if secret_inside(path, entry.path, entry.size))
+    secrets = (entry.path for entry in files if secret_inside(record.kind, path, entry.path))
     return next((f"it contains {name}" for name in secrets), "")

@@ -45,6 +45,8 @@ from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.tree import Tree
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, ROLLBACK_OVER, is_rollback
 from ringgossip.storage.files.disk import Signature, open_inside, set_mtime
+from ringgossip.storage.files.secret_scopes import secret_scope
+from ringgossip.storage.files.secret_search import search_bytes
 
 BUNDLES: Final = "sidecars"  # the subfolder of the data folder from which bundles are served
 _POLL_SECONDS: Final = 0.5
@@ -70,6 +72,7 @@ class _PublishedFile:
     sent: dict[str, Signature] = field(default_factory=dict)  # by suffix; also if the bundle was refused
     problems: dict[str, str] = field(default_factory=dict)  # suffix -> why it is not sent
     fits: dict[tuple[str, Signature], bool] = field(default_factory=dict)  # cache of `_fits`
+    secrets: dict[str, tuple[Signature, str]] = field(default_factory=dict)  # suffix -> (state, reason)
     refusal: str = ""
     not_before: float = 0.0
     is_gone: bool = False
@@ -95,6 +98,7 @@ class Sidecars:
         self._share = share
         self._query = engine.core.query
         self._node = engine.core.name
+        self._is_gossip_key = engine.is_gossip_key
         self._publish = publish
         self._workers = workers
         self._skipped = skipped
@@ -230,6 +234,9 @@ class Sidecars:
             signature = Signature.of(state)
             if not stat.S_ISREG(state.st_mode):
                 continue
+            if suffix in file.secrets and file.secrets[suffix][0] == signature:
+                problems[suffix] = file.secrets[suffix][1]
+                continue
             if signature != file.sent.get(suffix):
                 if signature.mtime < file.signature.mtime and not self._went_with(file, suffix, signature):
                     # Until the file has settled, its writer may be about to replace the sidecar.
@@ -290,7 +297,7 @@ class Sidecars:
         return self._staging / f"{key.hash[:16].hex()}.zip"
 
     def _stage(self, file: _PublishedFile, found: dict[str, Signature]) -> Path | None:
-        """Write a file's bundle and return its path; None if anything changed while it was read."""
+        """Write a file's bundle and return its path; None if anything has changed, or has a secret."""
         if sum(signature.size for signature in found.values()) > _MAX_SIDECAR_BYTES:
             raise ArtifactRefused(f"the sidecars of {file.record.name} exceed {MAX_BUNDLE_BYTES >> 20} MiB")
         contents = {}
@@ -302,6 +309,11 @@ class Sidecars:
                 contents[suffix] = sidecar.read(signature.size)
                 if Signature.of(os.fstat(sidecar.fileno())) != signature:
                     return None
+            # The publisher does not search a zip. The next poll bundles the other sidecars.
+            scope = secret_scope(self._share.kind, file.record.name + suffix)
+            if secret := search_bytes(contents[suffix], scope, self._is_gossip_key):
+                file.secrets[suffix] = signature, secret.reason
+                return None
         if Signature.of(file.path.stat()) != file.signature:
             return None
         packed, staged = pack(contents), self._staged(file.record.key)

@@ -200,7 +200,8 @@ class FoundFolders:
         if self._digests.get(name) == digest:
             return self.found[name]  # unchanged, the common case: skip rebuilding the listing
         secrets = self._secrets[name] = {}
-        listing, signatures = list_source(top, KINDS[self._share.kind].chunk_size, excluded, secrets)
+        kind = self._share.kind
+        listing, signatures = list_source(kind, top, KINDS[kind].chunk_size, excluded, secrets)
         if not signatures:
             return None
         files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))
@@ -238,6 +239,7 @@ class FoundFolders:
             is_saving,
             self._new_mtimes(name, top, stats),
             unsent,
+            tuple(secrets),
         )
 
     def _new_mtimes(self, name: str, top: Path, stats: Mapping[Entry, os.stat_result]) -> dict[str, bool]:

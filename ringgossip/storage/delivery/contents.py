@@ -4,8 +4,9 @@ import copy
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import filterfalse
 from pathlib import Path
 from threading import Lock
@@ -117,7 +118,10 @@ def has_content(path: Path, content: Content) -> bool:
             if content.files is not None:
                 listing = Listing(content.files, content.chunk_size, may_be_empty=True)
                 return folders.survey(path, listing) is not None and _has_files(path, listing, content)
-            ways = (_without_bytecode, folders.list_folder, folders.list_source)
+            # Its author has left out the secrets of a run, or only those of data.
+            without_secrets = (partial(folders.list_source, kind) for kind in ("models", "npz"))
+            ways: list[Callable[[Path, int], tuple[Listing, object]]]
+            ways = [_without_bytecode, folders.list_folder, *without_secrets]
             return any(_has_files(path, way(path, content.chunk_size)[0], content) for way in ways)
         is_sized = not content.is_folder and stat.S_ISREG(found.st_mode) and found.st_size == content.size
         return is_sized and begins_with(path, content)

@@ -791,17 +791,22 @@ def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
 
 
 def list_source(
+    kind: str,
     top: Path,
     chunk_size: int,
     excluded: InnerExclusions = NOTHING_EXCLUDED,
     secrets: dict[str, str] | None = None,
+    *,
+    exact: bool = False,
 ) -> tuple[Listing, list[Signature]]:
     """Like `list_folder`, for a user's folder that is to be published.
 
     Its secrets, and the symlinks to them, are left out, and added to `secrets` as path -> reason.
+    For `exact`, see `secret_inside`.
     """
     found = dict(scan(top, excluded))
-    reasons = {entry.path: secret_inside(top, entry.path, entry.size) for entry in found if entry.is_file}
+    files = (entry.path for entry in found if entry.is_file)
+    reasons = {path: secret_inside(kind, top, path, exact=exact) for path in files}
     reasons = {path: why for path, why in reasons.items() if why}
     if reasons:
         real = os.path.realpath(top)

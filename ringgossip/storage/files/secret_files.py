@@ -1,23 +1,29 @@
-"""Recognise the files that must not leave this machine: credentials by name, tokens and keys by content.
+"""Recognise the files at a user's paths that must not leave this machine: by name, or by content.
 
 A user runs `ringgossip token -o trainer.token` in a mirrored run folder, which also has the job's `.env`.
 Workers are rented, and must get neither. A file's mode shows nothing, because `mkstemp` makes every file 600.
 
-A key counts only if it is the whole file, or a whole value of a JSON object, because a corpus may quote one.
-A token also counts inside a text, such as a job script with `ringgossip join TOKEN`, or that script's log.
-Only the start of a file is read, whatever its size: a log that was withheld stays so when it grows.
+Scans ask about the same files again and again, so the last search of each long text is remembered.
 """
 
-import codecs
-import json
+import os
 import re
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Iterable
 from contextlib import suppress
 from fnmatch import fnmatchcase, translate
+from functools import partial
 from pathlib import Path
-from typing import Final
+from threading import Lock
+from typing import Final, NamedTuple
 
-from ringgossip.storage.files.sqlite_files import first_bytes, is_database_file
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.descriptors import open_fd
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.storage.files.disk import Signature, bypass_cache, read_bytes
+from ringgossip.storage.files.secret_scopes import Scope, secret_scope
+from ringgossip.storage.files.secret_search import HEAD_BYTES, KeyTest, ReadAt, Secret, search
+from ringgossip.storage.files.sqlite_files import is_database_file
 
 # The last components of their paths. Other hidden files travel, because zarr and git need theirs.
 _CREDENTIAL_FILES: Final = (
@@ -44,19 +50,11 @@ _CREDENTIAL_FILES: Final = (
     "gossip.keys",
 )
 CREDENTIALS: Final = "files of this name usually hold credentials"
-
-_MIN_BYTES: Final = 64  # one gossip key
-_HEAD_BYTES: Final = 64 << 10  # A private key with its chain of certificates has a few KiB.
-_SMALLEST_PAGE: Final = 512
-_TOKEN: Final = re.compile(r"ringgossip\d+_[\w-]{100}", re.ASCII)
-_WRAPPED_TOKEN: Final = re.compile(r"""["']?ringgossip\d+_[\w\s-]{100,}["']?""", re.ASCII)
-_PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----.*?(-----END [A-Z0-9 ]+-----|\Z)", re.DOTALL)
-_PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY")
-# What `openssl pkcs12` writes between the blocks.
-_PEM_ATTRIBUTE: Final = re.compile(r"(Bag|Key) Attributes.*|(subject|issuer)=.*|\s+[\w. ]+:.*|\s*")
-
-
 _CREDENTIAL_PATH: Final = re.compile(f"/(?:{'|'.join(map(translate, _CREDENTIAL_FILES))})")
+
+_SMALLEST_PAGE: Final = 512
+_SAMPLE_BYTES: Final = 4096
+_MAX_REMEMBERED: Final = 10_000
 
 
 class CredentialNames:
@@ -79,54 +77,106 @@ class CredentialNames:
         return _CREDENTIAL_PATH.search(f"/{self._top}/{path}") is not None
 
 
-def secret_in(content: bytes, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
-    """Return which secret this content is, as a reason not to send it; empty if it is none."""
-    if _is_binary(content):
-        return ""  # A checkpoint that has stored its program's arguments must still travel.
-    text = content.decode("utf-8-sig", errors="replace").strip()
-    if _TOKEN.search(text) or _WRAPPED_TOKEN.fullmatch(text):
-        return "it has a token that admits machines to a cluster"
-    if _PRIVATE_KEY.search(text) and any(map(_is_private_key, [text, *_json_strings(text)])):
-        return "it is a private key"
-    if is_gossip_key(text.partition("\n")[0].strip()):
-        return "it holds this cluster's gossip keys"
+class _Searched(NamedTuple):
+    """The last search of a path."""
+
+    signature: Signature
+    ends: bytes  # the hash of its first and last bytes
+    secret: Secret | None
+    is_exact: bool  # All of it was read, and a later write must change `signature`.
+
+
+_searched: dict[tuple[Path, Scope], _Searched] = {}
+_lock = Lock()
+
+
+def secret_at(path: Path, scope: Scope, is_gossip_key: KeyTest | None = None) -> str:
+    """Return why the content of a file must not be sent; empty if it may be, or cannot be read. Blocks.
+
+    A file that has grown and has the same bytes at both of its old ends is taken for a log, and only its new
+    bytes are searched. That is enough for a scan, because the publication searches what it sends.
+    """
+    try:
+        return _reason_at(path, scope, is_gossip_key, exact=False)
+    except OSError:
+        return ""
+
+
+def _reason_at(path: Path, scope: Scope, is_gossip_key: KeyTest | None, *, exact: bool) -> str:
+    if _is_database(path):
+        return ""
+    with open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
+        signature = Signature.of(os.fstat(fd))
+        read = partial(read_bytes, fd)
+        bypass_cache(fd)
+        if signature.size <= HEAD_BYTES:
+            secret = search(read, signature.size, scope, is_gossip_key)
+        else:
+            searched = _search_again(
+                read, signature, scope, is_gossip_key, _searched.get((path, scope)), exact
+            )
+            with _lock:
+                put_newest(_searched, (path, scope), searched, _MAX_REMEMBERED)
+            secret = searched.secret
+    return "" if secret is None else secret.reason
+
+
+def _search_again(
+    read: ReadAt,
+    signature: Signature,
+    scope: Scope,
+    is_gossip_key: KeyTest | None,
+    last: _Searched | None,
+    exact: bool,
+) -> _Searched:
+    """Search a long file, but only as much of it as the `last` search leaves open."""
+    if last is not None and last.signature == signature and (last.is_exact or not exact):
+        return last
+    is_settled = signature.is_settled(time.time_ns())
+    ends = _hash_ends(read, signature.size)
+    search_in = partial(search, read, signature.size, scope, is_gossip_key)
+    if last is not None and last.secret is not None:
+        if secret := search_in([range(last.secret.offset, last.secret.offset + 1)]):
+            return _Searched(signature, ends, secret, is_settled)
+    elif last is not None and not exact and _was_appended_to(read, signature, last):
+        secret = search_in([range(last.signature.size, signature.size)])
+        return _Searched(signature, ends, secret, is_exact=False)
+    return _Searched(signature, ends, search_in(None), is_settled)
+
+
+def _was_appended_to(read: ReadAt, signature: Signature, last: _Searched) -> bool:
+    return signature.has_grown_from(last.signature) and _hash_ends(read, last.signature.size) == last.ends
+
+
+def _hash_ends(read: ReadAt, size: int) -> bytes:
+    return hash_bytes(read(_SAMPLE_BYTES, 0) + read(_SAMPLE_BYTES, size - _SAMPLE_BYTES))
+
+
+def _is_database(path: Path) -> bool:
+    """Closing a descriptor of a database would drop the locks of a connection in this process."""
+    return path.stat().st_size % _SMALLEST_PAGE == 0 and is_database_file(path)
+
+
+def secret_in_start(path: Path, size: int, scope: Scope, is_gossip_key: KeyTest) -> str:
+    """Like `secret_at`, for the first `size` bytes of a file, which are those of an earlier version."""
+    with suppress(OSError):
+        if not _is_database(path):
+            with open_fd(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC) as fd:
+                bypass_cache(fd)
+                secret = search(
+                    partial(read_bytes, fd), min(size, os.fstat(fd).st_size), scope, is_gossip_key
+                )
+                return "" if secret is None else secret.reason
     return ""
 
 
-def _is_binary(content: bytes) -> bool:
-    """A log has zero bytes too, once it was cleared while its writer kept its offset."""
-    if b"\0" not in content:
-        return False
-    try:
-        codecs.getincrementaldecoder("utf-8")().decode(content)  # It may end inside a character.
-    except UnicodeDecodeError:
-        return True
-    return False
+def secret_inside(kind: str, folder: Path, path: str, *, exact: bool = False) -> str:
+    """Return why a file is left out of a folder that is sent whole; empty if it is sent. Blocks.
 
-
-def _is_private_key(text: str) -> bool:
-    between_blocks = _PEM_BLOCK.sub("\n", text).splitlines()
-    return bool(_PRIVATE_KEY.search(text)) and all(map(_PEM_ATTRIBUTE.fullmatch, between_blocks))
-
-
-def _json_strings(text: str) -> list[str]:
-    """Return the string values of all objects in a JSON text, such as the key of a service account."""
-    objects: list[dict[str, object]] = []
-    with suppress(ValueError, RecursionError):
-        json.loads(text, object_hook=objects.append)
-        return [value for found in objects for value in found.values() if isinstance(value, str)]
-    return []
-
-
-def secret_at(path: Path, size: int, is_gossip_key: Callable[[str], bool] = lambda _: False) -> str:
-    """Like `secret_in`, for the start of a file of this size. Blocks."""
-    if size < _MIN_BYTES:
-        return ""
-    if size % _SMALLEST_PAGE == 0 and is_database_file(path):
-        return ""  # Closing a descriptor of it would drop the locks of a connection in this process.
-    return secret_in(first_bytes(str(path), _HEAD_BYTES), is_gossip_key)
-
-
-def secret_inside(folder: Path, path: str, size: int) -> str:
-    """Return why a file is left out of a folder that is sent whole; empty if it is sent. Blocks."""
-    return CREDENTIALS if path in CredentialNames(top=folder.name) else secret_at(folder / path, size)
+    A publication passes `exact`. Then no file is taken for a log, and an unreadable one raises `OSError`.
+    """
+    if path in CredentialNames(top=folder.name):
+        return CREDENTIALS
+    if exact:
+        return _reason_at(folder / path, secret_scope(kind, path), None, exact=True)
+    return secret_at(folder / path, secret_scope(kind, path))

@@ -129,4 +129,5 @@ MIGRATIONS: Final = (
     Migration("noting whether this node gets its predecessors' games", statements(_HIDE_OWN_GAMES)),
     Migration("deleting unused flags", statements("DELETE FROM marks WHERE mark IN ('can sni', 'stopped')")),
     Migration("scheduling a check for secrets that were sent", statements(_CHECK_SECRETS)),
+    Migration("scheduling a check for common tokens that were sent", statements(_CHECK_SECRETS)),
 )

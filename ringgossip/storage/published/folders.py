@@ -53,8 +53,9 @@ class FolderReader:
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         locate_inside(inside, top)
+        list_files = partial(list_source, rules.name, top, rules.chunk_size, excluded, exact=True)
         try:
-            listing, signatures = list_source(top, rules.chunk_size, excluded)
+            listing, signatures = list_files()
             before = combine_signatures(top, listing, signatures)
             known = self._rows.known(rules, top, before.pack())
             stored = None if known is None else self._unsigned.find_and_reserve(known.root, top, before)
@@ -64,7 +65,7 @@ class FolderReader:
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             with contextlib.closing(FolderFiles(top, listing)) as files:
                 manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
-                if list_source(top, rules.chunk_size, excluded) != (listing, signatures):
+                if list_files() != (listing, signatures):
                     raise ArtifactRefused(
                         f"{top} changed while it was read: publish it when its writer is done"
                     )

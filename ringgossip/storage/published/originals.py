@@ -112,7 +112,7 @@ class Original:
         self.require_unused()
         if self.is_folder:
             try:
-                listing, _ = list_source(self.path, read.chunk_size)
+                listing, _ = list_source(read.kind, self.path, read.chunk_size)
             except OSError as error:
                 raise OperationFailed(f"{error.filename} cannot be read: {error.strerror}") from None
             self.require_covered({entry.path for entry in listing.entries})

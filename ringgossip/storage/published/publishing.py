@@ -51,6 +51,7 @@ from ringgossip.storage.published.named_files import NamedFileReader
 from ringgossip.storage.published.opening import require_plain_path
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.published.private_copies import PrivateCopies
+from ringgossip.storage.published.searching import PreparedSearch
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
 from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
@@ -69,6 +70,7 @@ class Publishing:
         self._databases = DatabaseReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
         self._growing = GrowingReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
         self._named = NamedFileReader(holdings=holdings, files=self._files, rows=rows, unsigned=unsigned)
+        self.secret_in = PreparedSearch(holdings=holdings, unsigned=unsigned).secret_in
         self.temporary_path = self._files.temporary_path
         self.private_copies = PrivateCopies(
             holdings=holdings, space=live.space, temporary_path=self.temporary_path

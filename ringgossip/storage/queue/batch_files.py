@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
@@ -14,6 +15,9 @@ from ringgossip.content.kinds.formats import judge
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.finished_files import SAMPLE_BYTES, is_log
+from ringgossip.storage.files.disk import read_bytes
+from ringgossip.storage.files.secret_scopes import Scope
+from ringgossip.storage.files.secret_search import KeyTest, search
 from ringgossip.storage.published.opening import open_source
 
 _STEP_BYTES: Final = 1 << 20
@@ -25,6 +29,11 @@ class Packed(NamedTuple):
     items: list[Item]
     changed: list[str]  # They are no longer the finished files.
     refused: dict[str, str]  # with the reason
+    secret_reasons: set[str]  # those of these reasons that name a secret
+
+
+class _HasSecret(Exception):
+    """An item has a token or a key of ringgossip."""
 
 
 def pack(
@@ -33,18 +42,22 @@ def pack(
     outbox: Path,
     files: Mapping[str, Signature],
     earlier: Mapping[str, Item],
-    why_secret: Callable[[Path, int], str],
+    is_gossip_key: KeyTest,
 ) -> Packed:
     """Write a batch of those files of an outbox that still have these signatures, and may be sent.
 
     `earlier` has the last item of each path that is not done.
     """
-    packed = Packed([], [], {})
+    packed = Packed([], [], {}, set())
     with target.open("xb") as batch:
         for path, signature in files.items():
             start = batch.tell()
             try:
-                item = _append(batch, outbox, path, signature, earlier.get(path), why_secret)
+                item = _append(batch, outbox, path, signature, earlier.get(path), is_gossip_key)
+            except _HasSecret as error:
+                item = None
+                packed.refused[path] = str(error)
+                packed.secret_reasons.add(str(error))
             except ArtifactRefused as error:
                 item = None
                 packed.refused[path] = str(error).removeprefix(f"{outbox / path} ")
@@ -64,7 +77,7 @@ def _append(
     path: str,
     signature: Signature,
     earlier: Item | None,
-    why_secret: Callable[[Path, int], str],
+    is_gossip_key: KeyTest,
 ) -> Item | None:
     source = outbox / path
     if not os.path.lexists(source):
@@ -73,11 +86,12 @@ def _append(
     with os.fdopen(fd, "rb") as file:
         if found != signature:
             return None
-        if secret := why_secret(source, found.size):
-            raise ArtifactRefused(secret)
         if flaw := judge(file, found.size, source.name).flaw:
             raise ArtifactRefused(f"it {flaw}")
         start = earlier.file_size if earlier is not None and _has_more_lines(file, found, earlier) else 0
+        parts = [range(start, found.size)]
+        if secret := search(partial(read_bytes, fd), found.size, Scope.DATA, is_gossip_key, parts):
+            raise _HasSecret(secret.reason)
         file.seek(start)
         digest = copy_hashed(file, found.size - start, batch.write)
         after = os.fstat(fd)

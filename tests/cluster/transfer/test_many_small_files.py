@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from ringgossip.cli.demo.data import write_npz
-from ringgossip.storage.files.secret_files import _HEAD_BYTES
 from tests.helpers.cluster import Cluster, Node, each, everywhere, probe_rounds
 from tests.helpers.games import add_games, create_games_db
 from tests.helpers.waiting import TIMEOUT
@@ -61,8 +60,7 @@ def test_a_thousand_small_files_arrive_and_a_restart_hashes_none(cluster: Cluste
             programs.map(lambda path: origin.client.publish("npz", path), sorted(folder.iterdir())[:200])
         )
     assert all(receipt.unchanged for receipt in again)
-    searched = len(again) * _HEAD_BYTES  # Each publication searches the start of its file for secrets.
-    assert proc_io(origin) - before - searched < size * len(again) // FILES // 4
+    assert proc_io(origin) - before < size * len(again) // FILES // 4
 
 
 def shape(node: Node) -> tuple[int, int, int]:

@@ -12,6 +12,7 @@ import trio
 from ringgossip.errors import ArtifactRefused, OperationFailed
 from ringgossip.identity.tokens import make_token
 from ringgossip.storage.files.secret_files import CredentialNames
+from tests.helpers.made_up_tokens import knowing_no_token
 from tests.helpers.old_formats import as_format_2
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import FILES, MIRROR, MODELS, on, save, tree
@@ -114,7 +115,7 @@ async def test_upgrade_withdraws_the_secrets_that_were_sent(start, a, b, late):
     await late.stop(cleanly=True)
     with (
         mock.patch.object(CredentialNames, "__contains__", return_value=False),
-        mock.patch("ringgossip.storage.files.secret_files.secret_in", return_value=""),
+        knowing_no_token(),
     ):
         (a.work / "models/notes.txt").write_text(token_of(a))
         await save(a, "models/.env", "models/best", "models/checkpoint-1/.env", "models/checkpoint-1/weights")

@@ -11,14 +11,23 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import make_token
-from ringgossip.storage.files.secret_files import CredentialNames, secret_at, secret_in
+from ringgossip.storage.files import secret_files
+from ringgossip.storage.files.secret_files import CredentialNames, secret_at, secret_inside
+from ringgossip.storage.files.secret_scopes import Scope, secret_scope
+from ringgossip.storage.files.secret_search import HEAD_BYTES, search_bytes
 from ringgossip.storage.files.sqlite_files import is_journal
+from tests.helpers.made_up_tokens import LINES, hub_token, training_args
 
 KEY = Ed25519PrivateKey.generate()
 PEM = serialization.Encoding.PEM
 PRIVATE = KEY.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
 OPENSSH = KEY.private_bytes(PEM, serialization.PrivateFormat.OpenSSH, serialization.NoEncryption())
 PUBLIC = KEY.public_key().public_bytes(PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+def secret_in(content, scope=Scope.DATA):
+    secret = search_bytes(content, scope)
+    return "" if secret is None else secret.reason
 
 
 @pytest.fixture
@@ -39,9 +48,144 @@ def test_private_key_is_a_secret(content):
     assert secret_in(content) == "it is a private key"
 
 
-def test_log_with_a_token_stays_a_secret_when_it_grows(tmp_path, token):
-    size = (tmp_path / "job.log").write_bytes(b"+ ringgossip join %s\n" % token + b"loss 0.5\n" * 100_000)
-    assert "token" in secret_at(tmp_path / "job.log", size)
+@pytest.mark.parametrize("scope", [Scope.DATA, Scope.RUN, Scope.LOG])
+def test_our_token_is_found_anywhere_in_a_text(token, scope):
+    assert "token" in secret_in(LINES * 30 + token + LINES, scope)
+
+
+@pytest.mark.parametrize("edge", [HEAD_BYTES, 1 << 20])
+def test_token_is_found_across_the_edge_of_a_read(edge):
+    for before_edge in range(40):
+        assert secret_in(b" " * (edge - before_edge) + hub_token().encode() + b"\n" * 100, Scope.RUN)
+
+
+def test_longer_word_is_no_token_although_a_read_ends_in_it():
+    for before_edge in (25, 37):
+        assert not secret_in(b" " * (2**20 - before_edge) + hub_token().encode() + b"AndMore\n", Scope.RUN)
+
+
+def test_token_is_found_after_the_zeros_of_a_cleared_log(token):
+    assert secret_in(bytes(3 << 20) + LINES + token)
+
+
+def test_log_is_searched_although_it_has_binary_parts(token):
+    assert secret_in(b"\0\xff" + LINES + token, Scope.LOG)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        b"\0\xff",
+        bytes(2 << 20) + b"\xff\0",
+        (2**17).to_bytes(8, "little") + b'{"__metadata__":{"notes":"',
+        b"SQLite format 3\0",
+    ],
+    ids=["raw", "raw with zeros", "safetensors with a long header", "database"],
+)
+def test_weights_and_databases_are_not_searched(token, start):
+    assert not secret_in(start + LINES * 2 + token, Scope.RUN)
+
+
+@pytest.mark.parametrize("protocol", [2, 5])
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_pickled_arguments_are_a_secret_only_with_a_token(protocol, is_zip):
+    assert "Hugging Face" in secret_in(training_args(hub_token(), protocol, is_zip), Scope.ARGUMENTS)
+    assert not secret_in(training_args(None, protocol, is_zip), Scope.ARGUMENTS)
+
+
+def test_cut_or_garbled_arguments_are_searched_without_an_error():
+    whole = training_args(None)
+    for at in range(len(whole)):
+        assert not secret_in(whole[:at], Scope.ARGUMENTS)
+        assert not secret_in(whole[:at] + b"\x8e" + whole[at + 1 :], Scope.ARGUMENTS)
+
+
+SCOPES = {
+    Scope.ARGUMENTS: ["models training_args.bin", "models checkpoint-5/training_args.bin"],
+    Scope.LOG: [
+        "models slurm-7.out",
+        "files a/events.out.tfevents.1.gpu",
+        "logs job.log.1",
+        "models run-x.wandb",
+    ],
+    Scope.RUN: [
+        "models train.sh",
+        "models hf/token",
+        "models config.json",
+        "models data_config.json",
+        "models data/prepare.py",
+        "models data/hf_token.txt",
+        "models metrics.jsonl",
+        "models logs/7.jsonl",
+        "models me_accessKeys.csv",
+        "files notes.txt",
+        "job-scripts train.py",
+    ],
+    Scope.DATA: [
+        "games selfplay.jsonl",
+        "npz arrays.json",
+        "dataset corpus.txt",
+        "dataset code/upload.py",
+        "dataset syslog.log",
+        "dialogs 1.txt",
+        "rollouts 1.json",
+        "models train.jsonl",
+        "models data/corpus.txt",
+        "models rollouts/7.json",
+        "files samples-12.txt",
+    ],
+}
+
+
+@pytest.mark.parametrize("scope", SCOPES)
+def test_kind_and_name_decide_what_a_file_is_searched_for(scope):
+    assert {file: secret_scope(*file.split()) for file in SCOPES[scope]} == dict.fromkeys(
+        SCOPES[scope], scope
+    )
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """The lengths of the reads of users' files."""
+    lengths = []
+    read_bytes = secret_files.read_bytes
+
+    def counted(fd, length, offset):
+        lengths.append(length)
+        return read_bytes(fd, length, offset)
+
+    monkeypatch.setattr(secret_files, "read_bytes", counted)
+    return lengths
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+def test_scan_of_a_growing_log_reads_only_a_little_of_it(tmp_path, reads, has_token):
+    path = tmp_path / "job.log"
+    with path.open("wb", buffering=0) as log:
+        log.write(LINES * 20 + hub_token().encode() * has_token + b"\n")
+        secret_at(path, Scope.LOG)
+        reads.clear()
+        log.write(b"loss 0.5\n")
+    assert bool(secret_at(path, Scope.LOG)) == has_token
+    assert sum(reads) < 2 * HEAD_BYTES
+
+
+def test_scan_finds_a_token_that_was_appended_in_two_parts(tmp_path):
+    path, token = tmp_path / "job.log", hub_token().encode()
+    with path.open("wb", buffering=0) as log:
+        log.write(LINES * 2 + token[:10])
+        assert not secret_at(path, Scope.LOG)
+        log.write(token[10:] + b"\n")
+    assert secret_at(path, Scope.LOG)
+
+
+def test_publication_of_a_folder_finds_an_edit_that_a_scan_took_for_an_append(tmp_path):
+    path, token = tmp_path / "job.log", hub_token().encode()
+    path.write_bytes(LINES + b" " * len(token) + b"\n" + LINES)
+    assert not secret_inside("models", tmp_path, "job.log")
+    path.write_bytes(LINES + token + b"\n" + LINES * 2)
+    assert not secret_inside("models", tmp_path, "job.log")
+    assert secret_inside("models", tmp_path, "job.log", exact=True)
 
 
 def test_key_of_a_service_account_is_a_secret():
