@@ -18,6 +18,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import ThreadPools
 from ringgossip.node.disk_effects import DiskHost
 from ringgossip.protocol.core import CheckCopy, CompareGames, GameId
+from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing
 from ringgossip.storage.snapshots.samples import has_rows_of_its_own
 from ringgossip.storage.store import Store
 
@@ -70,6 +71,8 @@ class CopyChecks:
             result = await self.verify(effect.record, trio.current_time() + effect.seconds)
             if result and self._store.path_of(effect.record) is None:
                 await self._pools.copiers.call(partial(self._store.overlays.expand, effect.record))
+        except ChunkChanged, ChunkMissing:
+            result = False  # Its delta is damaged. The request goes on, and downloads the version.
         except (OperationFailed, OSError) as error:
             result = OperationFailed(f"{effect.record.key.text} cannot be checked: {describe(error)}")
         self._host.perform(self._host.core.copy_checked(effect.ticket, result, trio.current_time()))

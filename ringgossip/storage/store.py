@@ -177,7 +177,7 @@ class Store:
             spares=self._spares,
             on_problem=on_problem,
         )
-        self._scrubber = Scrubber(self._holdings)
+        self._scrubber = Scrubber(self._holdings, self.packing.check_entry)
         self._boot, self._boot_written = 0, True
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_problem)

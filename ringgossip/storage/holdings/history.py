@@ -14,9 +14,11 @@ user's file: if it breaks, a worker merely gets more bytes.
 """
 
 import contextlib
+import errno
 import os
 import re
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -102,14 +104,34 @@ class History:
                 problem = EntryDamaged(str(error))
             except OSError as error:
                 problem = store_error(error, f"{error.filename or self.folder} cannot be read")
+                if error.errno == errno.EIO:  # a bad sector
+                    problem = EntryDamaged(str(problem))
             except StoreError as error:
                 problem = error
         if isinstance(problem, EntryDamaged):
             problem.chunk = index
         raise problem
 
+    def hashes_in_chain(self, entry: Entry, index: int) -> dict[Entry, bytes]:
+        """Return the hash of chunk `index` in an entry, and in each that had to be decoded for it.
+
+        It leaves out those that cannot be decoded. `read` gives the reason.
+        """
+        hashes = {}
+        with contextlib.suppress(OSError, StoreError, ArtifactRefused):
+            for link, chunks in self._decode_links(entry, entry.chunk_size, index):
+                if link is not None and index in chunks:
+                    hashes[link] = hash_bytes(chunks[index])
+        return hashes
+
     def _decode(self, source: bytes | Entry, chunk_size: int, index: int) -> bytes | memoryview:
-        """Read the frames down the chain, and decode them on the way back."""
+        [(_, chunks)] = deque(self._decode_links(source, chunk_size, index), maxlen=1)
+        return chunks.get(index, b"")
+
+    def _decode_links(
+        self, source: bytes | Entry, chunk_size: int, index: int
+    ) -> Iterator[tuple[Entry | None, _Chunks]]:
+        """Read the frames down the chain, and yield the chunks on the way back: first the whole file's."""
         links: list[tuple[Entry, dict[int, bytes]]] = []
         wanted = {index}
         file = source if isinstance(source, Entry) else self._file_of(source)
@@ -122,9 +144,10 @@ class History:
             if wanted:
                 file = self._file_of(file.base)
         chunks = {} if isinstance(file, Entry) else self._read_whole(file, chunk_size, wanted)
+        yield None, chunks
         for entry, frames in reversed(links):
             chunks = {at: _decode_one(entry, at, frame, chunks) for at, frame in frames.items()}
-        return chunks.get(index, b"")
+            yield entry, chunks
 
     def _read_whole(self, file: StoredFile | Path, chunk_size: int, indices: Iterable[int]) -> _Chunks:
         fd: AnyFile

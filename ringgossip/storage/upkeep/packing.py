@@ -324,14 +324,22 @@ class Packing:
         return self._swapping == record or self.is_packed(record)
 
     def make_whole(self, record: Record) -> None:
-        """Give a version its whole file again, if it is an entry. Raises `StoreError`."""
+        """Give a version its whole file again, if it is an entry. Raises `StoreError`.
+
+        That is `ChunkMissing` or `ChunkChanged` if its chain is damaged. Then either the version or its base
+        has been reported as lost, so that it can be downloaded.
+        """
         if not self.request(record):
             return
         with self._history.lock:  # A swap ends first.
             if not self.is_packed(record):
                 return
         with store_errors(f"{record.key.text} cannot be restored from the history"), self._unpacking:
-            self._unpack(record)
+            try:
+                self._unpack(record)
+            except ChunkMissing:
+                self._check_suspects()
+                raise
 
     def is_packed(self, record: Record) -> bool:
         """Return whether a version is stored as an entry. Never blocks."""
@@ -423,8 +431,7 @@ class Packing:
 
     def _check_chains(self) -> None:
         """Give up the versions that cannot be read, unless a repair of their base may bring them back."""
-        while self._history.suspects:
-            self._check_suspect(*self._history.suspects.popitem())
+        self._check_suspects()
         now = monotonic()
         baseless = [
             one for one in self._history.versions() if one.entry and not self._history.has_base(one.entry)
@@ -432,18 +439,28 @@ class Packing:
         self._baseless_since = {stored: self._baseless_since.get(stored, now) for stored in baseless}
         for stored, since in self._baseless_since.items():
             if now >= since + _REPAIR_SECONDS:
-                self._lose(stored, f"{stored.path} depends on a version that was lost")
+                with contextlib.suppress(ChunkChanged):
+                    self._holdings.damage.lose(stored, f"{stored.path} depends on a version that was lost")
 
-    def _check_suspect(self, stored: StoredFile, index: int) -> None:
+    def _check_suspects(self) -> None:
+        for stored in list(self._history.suspects):
+            if (index := self._history.suspects.pop(stored, None)) is not None:
+                with contextlib.suppress(StoreError):
+                    self.check_entry(stored, index)
+
+    def check_entry(self, stored: StoredFile, index: int) -> None:
+        """Find out why a chunk of an entry could not be read.
+
+        Raises `ChunkChanged` if that loses its version or the whole file below it, and another `StoreError`
+        if the fault may pass.
+        """
         assert stored.entry is not None
+        if (foundation := self._history.foundation(stored.entry)) is not None:
+            self._rehash(foundation, index)
         try:
-            if (foundation := self._history.foundation(stored.entry)) is not None:
-                self._rehash(foundation, index)
             self._history.read(stored.entry, self._manifest(stored.root), index)
         except EntryDamaged as problem:
-            self._lose(stored, f"{stored.path} cannot be restored: {problem}")
-        except StoreError:
-            return  # The fault is the base's, or may pass.
+            self._holdings.damage.lose(stored, f"{stored.path} cannot be restored: {problem}")
 
     def _rehash(self, whole: StoredFile, index: int) -> None:
         """Hash the chunks that a chain may need for chunk `index`. Damage starts a repair, and raises."""
@@ -453,10 +470,6 @@ class Packing:
         whole.unverified()
         for at in range(max(0, index - reach), min(manifest.chunk_count, index + reach + 1)):
             self._holdings.reader.read_stored(whole, at, buffer[: whole.size - at * whole.chunk_size])
-
-    def _lose(self, stored: StoredFile, reason: str) -> None:
-        with contextlib.suppress(ChunkChanged):
-            self._holdings.damage.lose(stored, reason)
 
 
 def _files_of(stored: StoredFile) -> list[Path]:

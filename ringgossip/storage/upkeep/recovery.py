@@ -1,6 +1,7 @@
 """Verify the store: check every file at startup, and hash the copies again in the background (scrubbing)."""
 
 import contextlib
+import math
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
@@ -31,7 +32,7 @@ from ringgossip.storage.files.folders import (
     remove_all,
     staging_path,
 )
-from ringgossip.storage.files.history_entries import read_entry
+from ringgossip.storage.files.history_entries import Entry, read_entry
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, live_source, packed_file
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
@@ -459,8 +460,10 @@ _FILES_PER_SCRUB = 32  # Opening a small file costs more than hashing it.
 class Scrubber:
     """Cycles through the store's own files as of the start of each round. Not reentrant."""
 
-    def __init__(self, holdings: Holdings) -> None:
+    def __init__(self, holdings: Holdings, check_entry: Callable[[StoredFile, int], None]) -> None:
+        """`check_entry` is `Packing.check_entry`."""
         self._holdings = holdings
+        self._check_entry = check_entry
         self._rounds = Rounds(
             holdings.table.all_files, lambda stored: stored.size < SMALL_BYTES, _SMALL_PER_SWEEP
         )
@@ -470,6 +473,7 @@ class Scrubber:
         # The stored files still to be hashed in this round, taken from the end of the list.
         self._ahead: list[StoredFile] = []
         self._chunk = 0
+        self._verified_in_round: dict[Entry, BitSet] = {}  # the chunks of the history's entries
         self._lock = Lock()
 
     def sweep(self, files: int) -> tuple[str, ...]:
@@ -502,6 +506,8 @@ class Scrubber:
             if not self._ahead:
                 all_files = self._holdings.table.all_files()
                 self._ahead = [stored for stored in all_files if stored.kind is not StoredFileKind.USER]
+                self._ahead.sort(key=_oldest_entry_last)
+                self._verified_in_round = {}
             for _ in range(min(len(self._ahead), _FILES_PER_SCRUB)):
                 with _noting(damaged, self._ahead[-1]):
                     for amount in self._resume_file(self._ahead[-1]):
@@ -524,6 +530,9 @@ class Scrubber:
                 return  # dropped or moved meanwhile
             index = self._chunk
             self._chunk += 1
+            if stored.entry is not None:
+                yield self._verify_entry(stored, stored.entry, index)
+                continue
             if not stored.stores(index):
                 continue
             view = buffer[: chunk_length(index, stored.size, stored.chunk_size)]
@@ -533,6 +542,30 @@ class Scrubber:
                     stored, f"{stored.path} is damaged: chunk {index} is not what was signed"
                 )
             yield len(view)
+
+    def _verify_entry(self, stored: StoredFile, entry: Entry, index: int) -> int:
+        """Verify a chunk of a delta in the history, and return the bytes that were decoded.
+
+        The oldest save needs the same chunk of all later ones, so those are verified with it. Otherwise a
+        round would take time that grows with the square of a chain's length.
+        """
+        if index in self._verified_in_round.get(entry, ()):
+            return 0
+        hashes = self._holdings.history.hashes_in_chain(entry, index)
+        for link, hash_ in hashes.items():
+            if self._holdings.manifests.has_chunk(link.root, index, hash_):
+                if link not in self._verified_in_round:
+                    self._verified_in_round[link] = BitSet(chunk_count(link.size, link.chunk_size))
+                self._verified_in_round[link].add(index)
+        if index not in self._verified_in_round.get(entry, ()):
+            self._check_entry(stored, index)
+        return max(1, len(hashes)) * chunk_length(index, entry.size, entry.chunk_size)
+
+
+def _oldest_entry_last(stored: StoredFile) -> float:
+    if stored.entry is None:
+        return -math.inf
+    return -min((record.attrs.published_at for record in list(stored.records)), default=0)
 
 
 @contextlib.contextmanager

@@ -10,6 +10,7 @@ import trio
 
 from ringgossip._base import clock
 from tests.helpers.floats import trained
+from tests.helpers.stores import flip
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, problems
@@ -53,6 +54,30 @@ async def test_budget_counts_the_deltas_and_each_version_comes_back(start: Start
         await trio.sleep(15)
         assert (b.work / "models/net.bin").read_bytes() == trained(version, SIZE)
     assert "storage" not in " ".join(problems(b))
+
+
+async def damage_latest_delta(trainer: Machine, worker: Machine) -> None:
+    for step in range(1, 5):
+        await train(trainer, step)
+    await trio.sleep(40)
+    path = max((worker.data / "history").glob("*.version"), key=lambda path: path.stat().st_mtime_ns)
+    flip(path, path.stat().st_size // 2)
+
+
+@on(a=MIRROR, b=WORKER, c=WORKER)
+async def test_version_with_a_damaged_delta_comes_from_another_holder(start: Start, a, b, c) -> None:
+    await damage_latest_delta(a, b)
+    for version in (1, 3, 2):
+        found = await b.peer.wait_for("models", "net.bin", version=version)
+        assert Path(found.path).read_bytes() == trained(version, SIZE)
+
+
+@on(a=MIRROR, b=WORKER, c=WORKER)
+async def test_rollback_reaches_a_worker_whose_delta_is_damaged(start: Start, a, b, c) -> None:
+    await damage_latest_delta(a, b)
+    await a.peer.rollback("models", "net.bin", 2)
+    await trio.sleep(60)
+    assert (b.work / "models/net.bin").read_bytes() == trained(2, SIZE)
 
 
 @on(a=MIRROR, b=WORKER)

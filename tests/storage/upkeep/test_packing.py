@@ -250,6 +250,52 @@ def test_unreadable_version_is_reported_as_lost(tmp_path: Path) -> None:
         assert lost == [records[1], records[0]] and not store.history.paths()
 
 
+def scrub_round(store: Store) -> tuple[int, int]:
+    """Return the bytes that a round of scrubbing has hashed, and how many copies it found damaged."""
+    steps = [store.scrub_next(CHUNK)]
+    while not steps[-1].round_done:
+        steps.append(store.scrub_next(CHUNK))
+    return sum(step.length for step in steps), sum(len(step.damaged) for step in steps)
+
+
+def test_scrubbing_decodes_each_delta_of_a_chain_once(store: Store) -> None:
+    packed_saves(store, 8)
+    assert [scrub_round(store) for _ in range(2)] == [(8 * SIZE, 0)] * 2
+
+
+def test_scrubbing_finds_a_damaged_delta_and_spares_later_versions(tmp_path: Path) -> None:
+    lost = []
+    with Store.open(tmp_path / "data", on_lost=lambda record, _: lost.append(record)) as store:
+        records = packed_saves(store, 4)
+        path = store.history.version_path(records[1])
+        flip(path, path.stat().st_size - 20)
+        assert scrub_round(store)[1] == 2
+        assert lost == records[:2] and is_intact(store, records[2:])
+
+
+def test_scrubbing_blames_a_damaged_base_and_not_its_deltas(tmp_path: Path) -> None:
+    lost = []
+    with Store.open(tmp_path / "data", on_lost=lambda record, _: lost.append(record)) as store:
+        records = packed_saves(store, 3)
+        flip(store.path_of(records[2]), CHUNK)
+        scrub_round(store)
+        assert lost == records[2:]
+        save(store, 3)
+        assert is_intact(store, records)
+
+
+def test_delta_on_a_bad_sector_is_reported_as_lost(tmp_path: Path, monkeypatch) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    lost = []
+    with Store.open(tmp_path / "data", on_lost=lambda record, _: lost.append(record)) as store:
+        old, _ = packed_saves(store, 2)
+        monkeypatch.setattr(history.Entry, "frames", fail)
+        scrub_round(store)
+        assert lost == [old]
+
+
 def test_history_returns_with_its_repaired_base(tmp_path: Path) -> None:
     lost = []
     with Store.open(tmp_path / "data", on_lost=lambda record, _: lost.append(record)) as store:
