@@ -2,11 +2,16 @@
 
 A file has a header, key-value pairs, a table with the shape, type and offset of each tensor, and then the
 tensors. Each part of a split model is such a file. Source: ggml's `docs/gguf.md`, versions 2 and 3.
+
+The table does not state the length of a tensor. That follows from its type, but ggml adds types every year,
+and its forks give the same numbers other meanings. So the file's own layout has the last word: tensors lie
+back to back, and the distance to the next offset shows how many bytes the others of that type take.
 """
 
 import math
 import os
-from typing import BinaryIO, Final, Literal
+from itertools import pairwise
+from typing import BinaryIO, Final, Literal, NamedTuple
 
 from ringgossip.content.kinds import Verdict
 
@@ -18,15 +23,29 @@ _DEFAULT_ALIGNMENT: Final = 32
 _MAX_NUMBERS: Final = 4_000_000  # A large vocabulary with its merges has 800,000 strings.
 _MAX_DIMENSIONS: Final = 64
 
-# ggml type -> (elements, bytes) of a block. Q8_1 has had two sizes, and forks of ggml give the latest numbers
-# other meanings. A tensor of a type that is not here needs only its first byte.
+_MAX_EXTRA_BYTES: Final = 256  # Some types add a scale to each tensor, whatever its size.
+
+# ggml type -> (elements, bytes) of a block, as in gguf 0.19. Q8_1 is left out, because it has had two sizes.
 _BLOCKS: Final = {
     0: (1, 4), 1: (1, 2), 2: (32, 18), 3: (32, 20), 6: (32, 22), 7: (32, 24), 8: (32, 34), 10: (256, 84),
     11: (256, 110), 12: (256, 144), 13: (256, 176), 14: (256, 210), 15: (256, 292), 16: (256, 66),
     17: (256, 74), 18: (256, 98), 19: (256, 50), 20: (32, 18), 21: (256, 110), 22: (256, 82), 23: (256, 136),
     24: (1, 1), 25: (1, 2), 26: (1, 4), 27: (1, 8), 28: (1, 8), 29: (256, 56), 30: (1, 2), 34: (256, 54),
-    35: (256, 66), 39: (32, 17),
+    35: (256, 66), 39: (32, 17), 40: (64, 36), 41: (128, 18),
 }  # fmt: skip
+
+
+class _Tensor(NamedTuple):
+    offset: int  # among the data
+    type: int
+    row: int  # the length of its first dimension
+    elements: int
+
+    def bytes_by_table(self) -> int | None:
+        if self.type not in _BLOCKS:
+            return None
+        block_elements, block_bytes = _BLOCKS[self.type]
+        return self.elements // block_elements * block_bytes
 
 
 def check(file: BinaryIO, size: int) -> Verdict:
@@ -42,6 +61,29 @@ def check(file: BinaryIO, size: int) -> Verdict:
         return Verdict.UNKNOWN
 
 
+def _end_of(tensors: list[_Tensor], alignment: int) -> tuple[int, bool]:
+    """Return where the last of these sorted tensors ends, and whether that is more than a lower bound."""
+    if not tensors:
+        return 0, True
+    last = tensors[-1]
+    # The other tensors of its type, each with the bytes until the next begins.
+    alike = [
+        (tensor, after.offset - tensor.offset)
+        for tensor, after in pairwise(tensors)
+        if tensor.type == last.type
+    ]
+    length = last.bytes_by_table()
+    if length is not None and all((tensor.bytes_by_table() or 0) <= room for tensor, room in alike):
+        return last.offset + length, True
+    # A type may have a scale for each row, so only a tensor with rows of the same length can be scaled.
+    estimates = (
+        (room - alignment - _MAX_EXTRA_BYTES) * last.elements // tensor.elements
+        for tensor, room in alike
+        if tensor.row == last.row
+    )
+    return last.offset + max(1, min(estimates, default=0)), False
+
+
 class _Header:
     """Reads what follows the version. Raises `EOFError` at the file's end, `ValueError` for the unknown."""
 
@@ -52,9 +94,10 @@ class _Header:
         self._numbers = 0
 
     def check(self) -> Verdict:
-        tensors = self._number(8)
+        count = self._number(8)
         alignment = self._read_alignment(pairs=self._number(8))
-        end, is_exact = max((self._read_tensor() for _ in range(tensors)), default=(0, True))
+        tensors = sorted(tensor for _ in range(count) if (tensor := self._read_tensor()).elements)
+        end, is_exact = _end_of(tensors, alignment)
         padding = -self._file.tell() % alignment if end else 0
         if self._size < self._file.tell() + padding + end:
             return Verdict.TRUNCATED
@@ -74,21 +117,14 @@ class _Header:
                 self._skip_values(value_type, 1)
         return alignment
 
-    def _read_tensor(self) -> tuple[int, bool]:
-        """Return where the next tensor ends among the data, and whether that is more than a lower bound."""
+    def _read_tensor(self) -> _Tensor:
         self._skip_values(_STRING, 1)
         dimensions = self._number(4)
         if dimensions > _MAX_DIMENSIONS:
             raise ValueError("too many dimensions")
-        elements = math.prod(self._number(8) for _ in range(dimensions))
-        block = _BLOCKS.get(self._number(4))
-        offset = self._number(8)
-        if not elements:
-            return 0, True
-        if block is None:
-            return offset + 1, False
-        block_elements, block_bytes = block
-        return offset + elements // block_elements * block_bytes, True
+        shape = [self._number(8) for _ in range(dimensions)]
+        tensor_type = self._number(4)
+        return _Tensor(self._number(8), tensor_type, math.prod(shape[:1]), math.prod(shape))
 
     def _skip_values(self, value_type: int, count: int) -> None:
         if value_type == _STRING:

@@ -178,7 +178,7 @@ def test_gguf_needs_its_last_tensor_in_every_type(tmp_path):
         assert not is_truncated(whole) and is_truncated(whole[: -32 * block_bytes])
         if not is_truncated(whole[:-1]):
             unknown.append(last_type.value)
-    assert all(number == 9 or number >= 40 for number in unknown)
+    assert all(number == 9 or number > 41 for number in unknown)
 
 
 def test_gguf_of_a_later_type_passes(tmp_path):
@@ -186,6 +186,31 @@ def test_gguf_of_a_later_type_passes(tmp_path):
     shape = b"last" + struct.pack("<IQQ", 2, 256, 16)
     later = whole.replace(shape + struct.pack("<I", 0), shape + struct.pack("<I", 999))
     assert verdict_of(later[: -WEIGHTS.nbytes + 32]) is Verdict.UNKNOWN
+
+
+def gguf_with(tensor_type: int, row_bytes: int, rows: list[int], extra_bytes: int = 0) -> bytes:
+    """Return a GGUF file with a tensor for each of these counts of rows, which have 256 elements."""
+    table = data = b""
+    for count in rows:
+        data += bytes(-len(data) % 32)
+        table += struct.pack("<Q1sIQQIQ", 1, b"t", 2, 256, count, tensor_type, len(data))
+        data += b"\1" * (count * row_bytes + extra_bytes)
+    head = b"GGUF" + struct.pack("<IQQ", 3, len(rows), 0) + table
+    return head + bytes(-len(head) % 32) + data
+
+
+@pytest.mark.parametrize(("tensor_type", "row_bytes"), [(40, 144), (41, 36)], ids=["NVFP4", "Q1_0"])
+def test_gguf_needs_the_last_byte_of_a_recent_type(tensor_type, row_bytes):
+    whole = gguf_with(tensor_type, row_bytes, [512])
+    assert verdict_of(whole) is Verdict.WHOLE and is_truncated(whole[:-1])
+
+
+@pytest.mark.parametrize("tensor_type", [999, 40], ids=["unknown", "of a fork"])
+@pytest.mark.parametrize("extra_bytes", [0, 32])
+def test_gguf_shows_the_size_of_another_type_by_its_other_tensors(tensor_type, extra_bytes):
+    whole = gguf_with(tensor_type, 50, [511, 4096], extra_bytes)
+    assert verdict_of(whole) is Verdict.UNKNOWN
+    assert is_truncated(whole[: -50 * 4096 // 40])
 
 
 def test_each_part_of_a_split_gguf_is_whole(tmp_path):
