@@ -51,6 +51,10 @@ TEMPORARY: Final = {
     "*.orbax-checkpoint-tmp*": "orbax-checkpoint-tmp",
     "tmp-checkpoint-*": "tmp-checkpoint",  # the Trainer of some transformers releases
 }
+# onnx-ir writes `model.onnx.data` as `.model.onnx.data.k3_x9qzt/model.onnx.data`, with `mkdtemp`. Any word
+# of eight letters fits the random part, so only the repeated name shows that the file is unfinished.
+_STAGING_FOLDER: Final = r"(?:\A|/)\.([^/]+)\.[a-z0-9_]{8}"
+_STAGED_FILE: Final = re.compile(rf"{_STAGING_FOLDER}/\1\Z")
 
 
 class Selection:
@@ -78,11 +82,15 @@ class Selection:
 
     def ignores(self, path: str) -> bool:
         """Return whether this entry is excluded or temporary. Does not check the folders above it."""
-        return self._ignored.has(path)
+        return self._ignored.has(path) or _is_staged(path)
 
     def ignores_any(self, path: str) -> bool:
         """Return whether this entry, or a folder above it, is excluded or temporary."""
-        return self._ignored.covers(marked_folder(path) or path)
+        return self._ignored.covers(marked_folder(path) or path) or _is_staged(path)
+
+
+def _is_staged(path: str) -> bool:
+    return (path.startswith(".") or "/." in path) and _STAGED_FILE.search(path) is not None
 
 
 def is_not_the_users(name: str) -> bool:
@@ -107,6 +115,8 @@ def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool])
     unset, only a mirror of models `has_folders`: those that are named like a checkpoint, or that look like
     one to `has_signs`.
     """
+    if re.search(rf"{_STAGING_FOLDER}\Z", path):
+        return False  # Its files are judged singly.
     if share.folders:
         return share.selects_folder(path)
     # With `match: "*.pt"`, the user asks for single files. The glob must fit the folder, or all files in it.

@@ -7,7 +7,7 @@ import pytest
 from ringgossip.config import ShareFolder
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import scan_folder
-from ringgossip.node.sharing.selection import Selection
+from ringgossip.node.sharing.selection import Selection, is_one_version
 from ringgossip.node.sharing.unmatched import by_folder
 
 FINISHED = ["a.pth", "a_opt.pth", "old/b.pth", "run/old/c.pth", "run/department.pth"]
@@ -65,6 +65,19 @@ def test_excluded_files_cause_no_warning_about_match(folder: Path) -> None:
 def test_partial_file_of_rsync_is_not_shared() -> None:
     names = ["run/.big.pth.9NfEJe", "big.pth.sha256", ".metadata", ".games.sqlite"]
     assert list(filter(Selection("*").ignores, names)) == names[:1]
+
+
+def test_file_that_onnx_ir_has_staged_is_not_shared() -> None:
+    staged = [".net.onnx.data.k3_x9qzt/net.onnx.data", "run/.weights.abcdefgh/weights"]
+    names = [*staged, ".net.pth.original", ".run.previous/net.pth", ".net.backup/net"]
+    assert list(filter(Selection("*").ignores, names)) == staged
+    assert list(filter(Selection("*").ignores_any, names)) == staged
+
+
+def test_folder_in_which_onnx_ir_stages_is_no_checkpoint(tmp_path: Path) -> None:
+    share = ShareFolder(kind="models", folder=tmp_path, folders=True)
+    assert is_one_version(share, "run", lambda: True)
+    assert not is_one_version(share, ".net.onnx.data.k3_x9qzt", lambda: True)
 
 
 def test_hidden_file_with_an_ordinary_suffix_is_shared() -> None:
