@@ -24,6 +24,7 @@ _PARTS_AT_ONCE: Final = 4
 _SEND_TIMEOUT: Final = 60.0  # seconds without progress
 _REPLY_TIMEOUT: Final = 900.0  # A slow link still empties its buffers, or the server joins the parts.
 _RETRY_SECONDS: Final = 720.0
+_MARK: Final = "upload"  # the name of the metadata that identifies one upload
 _BACKOFF: Final = Backoff(0.5, 15.0)
 # `bucket:` and `s3.py` decide everything, so the AWS CLI's files must not change the endpoint or the keys.
 _WITHOUT_FILES: Final = {
@@ -67,7 +68,8 @@ class MultipartUploader:
 
     def put(self, key: str, data: Iterable[Bytes], part_bytes: int) -> None:
         """Write an object atomically. A failed request raises `OSError`, with a text for `s3.describe`."""
-        upload_id = self._request("create_multipart_upload", Key=key)["UploadId"]
+        mark = os.urandom(16).hex()
+        upload_id = self._request("create_multipart_upload", Key=key, Metadata={_MARK: mark})["UploadId"]
         upload = {"Key": key, "UploadId": upload_id}
         has_ended = threading.Event()
 
@@ -78,12 +80,36 @@ class MultipartUploader:
 
         try:
             parts = list(prefetched(send, enumerate(_parts(data, part_bytes), 1), _PARTS_AT_ONCE))
-            self._repeat("complete_multipart_upload", has_ended, **upload, MultipartUpload={"Parts": parts})
+            self._complete(upload, parts, mark, has_ended)
         except Exception:
             has_ended.set()
             with contextlib.suppress(OSError):  # The bucket's lifecycle rule removes what remains.
                 self._request("abort_multipart_upload", **upload)
             raise
+
+    def _complete(
+        self, upload: Mapping[str, str], parts: list[dict[str, Any]], mark: str, has_ended: threading.Event
+    ) -> None:
+        """Join the parts into the object.
+
+        The server may have joined them although its reply was lost. MinIO then refuses the repeated request
+        with `NoSuchUpload`, as it does for an upload that was aborted. Only the object can tell them apart.
+        """
+        try:
+            self._repeat("complete_multipart_upload", has_ended, **upload, MultipartUpload={"Parts": parts})
+        except _Transient:
+            raise
+        except OSError:
+            if not self._has_mark(upload["Key"], mark, has_ended):
+                raise
+
+    def _has_mark(self, key: str, mark: str, has_ended: threading.Event) -> bool:
+        """Return whether this very upload has made the object, and not an earlier one of the same key."""
+        try:
+            metadata = self._repeat("head_object", has_ended, Key=key).get("Metadata", {})
+        except OSError:
+            return False
+        return mark in metadata.values()  # Servers differ in the case of the name.
 
     def _repeat(self, operation: str, has_ended: threading.Event, **arguments: Any) -> Any:
         """Make a request until it succeeds or fails permanently, or the upload has ended."""

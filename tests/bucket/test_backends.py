@@ -287,6 +287,34 @@ def test_part_is_retried_without_sending_the_others_again(
     assert [sum(f"partNumber={part}" in path for _, path in proxy.seen) for part in (1, 2)] == [1, 61]
 
 
+NO_SUCH_UPLOAD = 404, b"<Error><Code>NoSuchUpload</Code></Error>"
+
+
+@pytest.mark.slow
+def test_upload_succeeds_although_the_reply_to_its_completion_is_lost(
+    server: buckets.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringgossip.bucket.s3_multipart._BACKOFF", Backoff(0.001, 0.002))
+    replies = iter([(502, b""), NO_SUCH_UPLOAD])  # The second is what MinIO says.
+    with buckets.proxy_to(server) as proxy:
+        proxy.rewrite = lambda path, status, body: (
+            next(replies) if "uploadId" in path and "partNumber" not in path else (status, body)
+        )
+        backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False)
+        put(backend, "files/big", bytes(PART_BYTES + 1))
+    assert sum("partNumber" in path for _, path in proxy.seen) == 2
+
+
+@pytest.mark.slow
+def test_earlier_object_of_the_same_size_does_not_hide_a_failed_completion(server: buckets.Server) -> None:
+    with buckets.proxy_to(server) as proxy:
+        backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False)
+        put(backend, "files/big", bytes(PART_BYTES + 1))
+        proxy.fault = lambda method, path: 404 if method == "POST" and "uploadId" in path else None
+        with pytest.raises(BucketError):
+            put(backend, "files/big", b"\1" * (PART_BYTES + 1))
+
+
 def test_one_refused_object_is_not_a_failure_of_the_bucket(server: buckets.Server, tmp_path: Path) -> None:
     with buckets.proxy_to(server) as proxy, pytest.raises(Refused, match="HTTP 400"):
         proxy.fault = lambda method, path: 400
