@@ -1,13 +1,20 @@
 """Split files into chunks, hash them, and compress them for transfer."""
 
 from collections.abc import Buffer, Callable
-from compression import zstd as zstd
 from functools import cache
 from typing import Any, Final, NewType, Protocol
 
 from blake3 import blake3
 
-from ringgossip.errors import ArtifactRefused, PeerMisbehaved, UsageError
+from ringgossip.errors import ArtifactRefused, OperationFailed, PeerMisbehaved, UsageError
+
+try:
+    from compression import zstd as zstd
+except ImportError:  # pyenv builds Python without it if the machine lacks the headers.
+    raise OperationFailed(
+        "this Python has no compression.zstd, which ringgossip needs: "
+        "install libzstd-dev or libzstd-devel and build Python again, or use a prebuilt one"
+    ) from None
 
 # --- hashing --------------------------------------------------------------------------------------
 # A chunk's hash is plain BLAKE3 of its bytes, so any tool can check it. Hashes over other hashes use BLAKE3's

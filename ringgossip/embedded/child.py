@@ -36,8 +36,10 @@ def main() -> None:
     sys.path[:] = [order["package"], *order["path"]]
     from ringgossip._base.inherited_signals import reset_sigchld, unblock_signals
     from ringgossip.config.loading import begin_loading
+    from ringgossip.errors import RinggossipError
     from ringgossip.kinds import register_kind
     from ringgossip.strategies import register_strategy
+    from ringgossip.wire.control import pack, pack_error
 
     reset_sigchld()
     unblock_signals()
@@ -51,7 +53,11 @@ def main() -> None:
 
     # Load the configuration in a subprocess, in parallel with the imports; PyYAML stays out of this process.
     settings = begin_loading(Path(order["config"])) if order["config"] and not order["token"] else None
-    from ringgossip.embedded.serving import serve
+    try:
+        from ringgossip.embedded.serving import serve
+    except RinggossipError as error:  # This Python lacks a module that the peer needs.
+        parent.sendall(pack({"error": pack_error(error)}))
+        return
 
     sys.path.pop(0)
     gc.freeze()
