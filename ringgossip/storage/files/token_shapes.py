@@ -7,7 +7,7 @@ escaped newline, or the end of a colour code.
 A log may be read while its writer has flushed all but the last character of a token. So the start of a token
 also counts, from `_MIN_CUT` characters on, if the file ends with it. The rest is then too long to be guessed.
 
-Sources: the clients `huggingface_hub` and `wandb`; GitHub's changelog on token formats; IAM's ID prefixes.
+Sources: the clients `huggingface_hub` and `wandb`, and GitHub's changelog of 2021-03-31 on token formats.
 """
 
 import re
@@ -20,7 +20,7 @@ _EXAMPLE: Final = b"EXAMPLE"  # It is in each key of AWS's documents.
 
 
 class Shape(NamedTuple):
-    """One form of a token. The first group of `pattern` is the random part."""
+    """One form of a token. The group of `pattern` that matches is the random part."""
 
     what: str
     pattern: re.Pattern[bytes]  # It begins with a literal, which `re` finds several times faster.
@@ -52,23 +52,21 @@ _BASE62: Final = "A-Za-z0-9"
 _NOT_WORDS: Final = rf"(?![a-z0-9]{{0,40}}+(?:[A-Z][a-z0-9]{{2,40}}+){{0,12}}+(?![{_BASE62}]))"
 _JWT: Final = r"(eyJ[\w-]{16})"
 _HEX_KEY: Final = "(?:local-)?" + _exactly("0-9a-f", 40)  # A private server of W&B adds that prefix.
+_IN_NETRC: Final = r"\.ai[\s\S]{1,80}?password"
 # A presigned URL names its key before a `/` or `&`, and has no secret.
 _KEY_ID: Final = r"(?<![A-Z0-9]{5})([A-Z0-9]{16})(?![\w/%&])"
 
 OURS: Final = (_prefixed("a token that admits machines to a cluster", r"ringgossip\d{1,9}_([\w-]{100})"),)
+# Each row costs one pass over the text, so the forms with the same start share one.
 COMMON: Final = (
-    _prefixed("a token of Hugging Face", f"hf_{_NOT_WORDS}{_exactly(_BASE62, 34)}"),
-    _prefixed("a token of Hugging Face", f"hf_(?:oauth|jwt)_{_JWT}"),
+    _prefixed("a token of Hugging Face", f"hf_(?:{_NOT_WORDS}{_exactly(_BASE62, 34)}|(?:oauth|jwt)_{_JWT})"),
     _prefixed("a key of Weights & Biases", "wandb_v1_" + _at_least(r"\w", 40)),
-    _labelled("a key of Weights & Biases", r"wandb(?:[\W_](?:key|token|login)|key)", _HEX_KEY),
-    _labelled("a key of Weights & Biases", r"wandb\.ai[\s\S]{1,80}?password", _HEX_KEY),
+    _labelled("a key of Weights & Biases", rf"wandb(?:[\W_]?(?:key|token|login)|{_IN_NETRC})", _HEX_KEY),
     _labelled("an API key, as of Weights & Biases", "api[_-]?key", _HEX_KEY),
     # The secret half has no prefix, and may be under any name. So the ID stands for it.
-    _prefixed("a key of AWS", f"AKIA{_KEY_ID}"),
-    _prefixed("a key of AWS", rf"ASIA(?=[A-Z]{{0,15}}\d){_KEY_ID}"),
+    _prefixed("a key of AWS", rf"A(?:KIA|SIA(?=[A-Z]{{0,15}}\d)){_KEY_ID}"),
     _labelled("a key of AWS", "secret[_-]?(?:access[_-]?key|(?<=aws_secret_)key)", _exactly("a-z0-9+/", 40)),
-    _prefixed("a token of GitHub", f"gh[oprsu]_{_exactly(_BASE62, 36)}"),
-    _prefixed("a token of GitHub", rf"ghs_\d{{1,20}}_{_JWT}"),
+    _prefixed("a token of GitHub", rf"gh[oprsu]_(?:{_exactly(_BASE62, 36)}|\d{{1,20}}_{_JWT})"),
     _prefixed("a token of GitHub", "github_pat_" + _at_least(r"\w", 82)),
 )
 
@@ -83,7 +81,8 @@ def find_token(text: bytes, shapes: tuple[Shape, ...], *, is_end: bool) -> tuple
     for shape in shapes:
         for match in shape.pattern.finditer(lowered if shape.ignores_case else text):
             is_decided = is_end or match.end() < len(text)
-            if is_decided and not _is_placeholder(text[match.start(1) : match.end(1)]):
+            start, end = match.span(match.lastindex or 0)
+            if is_decided and not _is_placeholder(text[start:end]):
                 return shape, match.start()
     return None
 
