@@ -49,6 +49,11 @@ async def save_model(machine, folder, step, token):
     await trio.sleep(20)
 
 
+def as_release_0_13(machine):
+    with closing(sqlite3.connect(machine.data / "index.db")) as index, index:
+        index.execute("UPDATE meta SET value = 7 WHERE key = 'format'")
+
+
 def step_of(machine, folder):
     return json.loads((machine.work / "models" / folder / "config.json").read_text())["step"]
 
@@ -205,10 +210,7 @@ async def test_upgrade_withdraws_the_tokens_that_were_sent_and_keeps_the_models(
         await save_model(a, "", 2, hub_token())
         assert has_anywhere(b, hub_token())
         await a.stop(cleanly=True)
-    with closing(sqlite3.connect(a.data / "index.db")) as index, index:
-        index.execute("UPDATE meta SET value = 7 WHERE key = 'format'")  # that of 0.13.0
-    with (a.work / "files/job.log").open("a") as log:
-        log.write("the peer was off\n")
+    as_release_0_13(a)
     await start(a)
     await trio.sleep(120)
     await start(late)
@@ -217,3 +219,18 @@ async def test_upgrade_withdraws_the_tokens_that_were_sent_and_keeps_the_models(
     assert "weights.bin" in await everything(late)
     assert not has_anywhere(late, hub_token())
     assert (a.work / "models/checkpoint-1/training_args.bin").exists()
+
+
+@on(a={"share": [FILES]}, b={"deliver": [FILES]})
+async def test_log_that_grows_during_the_upgrade_is_searched_whole(start, a, b):
+    sent = LINES.decode() * 2 + SCRIPT + LINES.decode() * 3
+    with knowing_no_token():
+        await save(a, "files/job.log", text=sent)
+        await a.stop(cleanly=True)
+    as_release_0_13(a)
+    with mock.patch("ringgossip.node.opening.withdraw_sent_secrets", mock.AsyncMock()):  # It is slow.
+        await start(a)
+        with (a.work / "files/job.log").open("a") as log:
+            log.write("next line\n")
+        await trio.sleep(60)
+    assert (b.work / "files/job.log").read_text() == sent

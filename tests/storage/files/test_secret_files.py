@@ -179,12 +179,14 @@ def test_scan_finds_a_token_that_was_appended_in_two_parts(tmp_path):
     assert secret_at(path, Scope.LOG)
 
 
-def test_publication_of_a_folder_finds_an_edit_that_a_scan_took_for_an_append(tmp_path):
+@pytest.mark.parametrize("is_scanned", [False, True])
+def test_publication_of_a_folder_finds_an_edit_that_looks_like_an_append(tmp_path, is_scanned):
     path, token = tmp_path / "job.log", hub_token().encode()
     path.write_bytes(LINES + b" " * len(token) + b"\n" + LINES)
     assert not secret_inside("models", tmp_path, "job.log")
     path.write_bytes(LINES + token + b"\n" + LINES * 2)
-    assert not secret_inside("models", tmp_path, "job.log")
+    if is_scanned:
+        assert not secret_inside("models", tmp_path, "job.log")
     assert secret_inside("models", tmp_path, "job.log", exact=True)
 
 
