@@ -179,7 +179,7 @@ class Store:
             spares=self._spares,
             on_problem=on_problem,
         )
-        self._scrubber = Scrubber(self._holdings)
+        self._scrubber = Scrubber(self._holdings, self.packing.check_entry)
         self._boot, self._boot_written = 0, True
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_problem)
@@ -204,6 +204,7 @@ class Store:
         self.disclose = self._holdings.undisclosed.discard
         self.temporary_path = self._publishing.temporary_path
         self.take_over = self._publishing.take_over
+        self.secret_in = self._publishing.secret_in
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older
         self.secure = self._publishing.private_copies.secure

@@ -136,4 +136,5 @@ MIGRATIONS: Final = (
     Migration("deleting unused flags", statements("DELETE FROM marks WHERE mark IN ('can sni', 'stopped')")),
     Migration("scheduling a check for secrets that were sent", statements(_CHECK_SECRETS)),
     Migration("creating the tables of unsent games", statements(*_UNSENT_TABLES)),
+    Migration("scheduling a check for common tokens that were sent", statements(_CHECK_SECRETS)),
 )
