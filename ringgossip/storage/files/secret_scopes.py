@@ -23,7 +23,7 @@ class Scope(Enum):
 
 _RUN_KINDS: Final = ("models", "files")
 # Any other name of the user's own is taken for a data set.
-_RUN_KIND_WORD: Final = re.compile(r"(?<![a-z])(log|run|job|script|config|setting|output)s?(?![a-z])")
+_RUN_KIND_WORD: Final = re.compile(r"(?<![a-z])(log|run|job|script|code|config|setting|output)s?(?![a-z])")
 _ARGUMENTS: Final = "training_args.bin"  # The Trainer of transformers pickles `hub_token` into it.
 _LOG_FILE: Final = re.compile(r"\.(log|out|err|wandb)(\.\d+)?\Z|tfevents")
 _NOT_DATA: Final = re.compile(

@@ -120,6 +120,7 @@ SCOPES = {
         "models me_accessKeys.csv",
         "files notes.txt",
         "job-scripts train.py",
+        "code run.sh",
     ],
     Scope.DATA: [
         "games selfplay.jsonl",
