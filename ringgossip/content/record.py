@@ -144,6 +144,7 @@ class VersionAttributes(NamedTuple):
         series: Identifies that rule: see `series_id`.
         position: Its position in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
         newest: With `authors: all`, the rule's N.
+        newest_files: For games, the rule's N: each holder keeps that many files of a name that is rotated.
         cutoff, cutoff_count: End the older names of other authors too: see `content/cutoffs.py`.
 
     Earlier versions:
@@ -220,6 +221,7 @@ class VersionAttributes(NamedTuple):
     receipts: bytes = b""
     began_at: int = 0
     is_rotated: bool = False
+    newest_files: int = 0
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -331,6 +333,7 @@ _PROTECTIONS: Final = (
     _Protection(("file_names",), "it is not merged with the files that other machines save into it"),
     _Protection(("history_from",), "holders keep no further history of it"),
     _Protection(("lifetime_from",), "a rule may change its lifetime"),
+    _Protection(("newest_files",), "`newest` does not end the earlier files of its name"),
     _Protection(("series",), "it is not marked as one of a series"),
     _Protection(("position",), "it may take another place in its series"),
     _Protection(("modified_ns",), "its file's time is unknown"),

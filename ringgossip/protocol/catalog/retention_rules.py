@@ -48,6 +48,7 @@ from ringgossip.content.record import (
 from ringgossip.content.sidecars import bundle_attrs, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.kind_names import is_named_kind
+from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.positions import Positions
@@ -119,6 +120,8 @@ class RetentionRules:
         rule = self._counting(key.kind, key.name)
         if rule is not None and rule.authors == "all" and not attrs.newest:
             attrs = attrs._replace(series=_series_of(rule), newest=rule.newest or 0)
+        if KINDS[key.kind].has_games:
+            attrs = attrs._replace(newest_files=0 if rule is None else rule.newest or 0)
         return attrs._replace(pinned=attrs.pinned or self._flags.is_pinned(key))
 
     def _is_from_rule(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:

@@ -20,6 +20,8 @@ WITH_KEY = "CREATE TABLE games(game_id TEXT PRIMARY KEY)"
 ONE_COPY = {"copies": 1}
 TEN_MINUTES = {"retention": [{"kind": "games", "seconds": 600}]}
 
+THREE_FILES = {"retention": [{"kind": "games", "newest": 3}]}
+
 
 def stored(machine):
     """Return the names of the files of games in a data folder."""
@@ -218,6 +220,33 @@ def test_retention_ends_each_old_file_by_its_own_age(tmp_path, is_added_later):
         assert stored(a) == ["s.db"]
 
     story(tmp_path)
+
+
+@pytest.mark.parametrize("is_added_later", [False, True])
+def test_retention_leaves_the_newest_files_of_a_name(tmp_path, is_added_later):
+    @on(a=READER, b=PLAIN_PLAYER | ({} if is_added_later else THREE_FILES), c=READER)
+    async def story(start, a, b, c):
+        played = await rotate(b, 6)
+        if is_added_later:
+            await b.stop(cleanly=True)
+            b.settings |= THREE_FILES
+            await start(b)
+        await trio.sleep(300)
+        for trainer in (a, c):
+            await finds(trainer, *played[-9:])
+            assert len(stored(trainer)) == 5
+
+    story(tmp_path)
+
+
+@on(a=READER, b=PLAIN_PLAYER | THREE_FILES)
+async def test_player_can_drain_after_its_trainer_has_missed_more_files_than_stay(start, a, b):
+    await a.stop(cleanly=True)
+    played = await rotate(b, 6)
+    await start(a)
+    await trio.sleep(400)
+    await finds(a, *played[-9:])
+    assert (await b.peer.drain(30)).complete
 
 
 @on(a=READER, b=PLAIN_PLAYER | TEN_MINUTES)

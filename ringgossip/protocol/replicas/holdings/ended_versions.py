@@ -118,7 +118,7 @@ class EndedVersions:
         return is_own_tombstone or self._caught_up()
 
     def is_expired_earlier_file(self, record: Record) -> bool:
-        """Return whether an earlier file of this name is older than the artifact's lifetime.
+        """Return whether an earlier file of this name is beyond the artifact's lifetime, or its `newest`.
 
         A file is recreated every hour under one name, with a lifetime of a day. The name never expires,
         because each version restarts the lifetime. So each earlier file expires separately. A JSON Lines
@@ -129,7 +129,11 @@ class EndedVersions:
         offers it to other nodes nor accepts an offer of it.
         """
         newest = self._catalog.get(record.key)
-        if newest is None or not newest.expires_at or not self._caught_up():
+        if newest is None or not self._caught_up():
+            return False
+        if self._has_enough_files_since(record.attrs.began_at + 1, newest):
+            return True
+        if not newest.expires_at:
             return False
         if record.is_jsonl:
             return self._is_older_than_lifetime(record.attrs.published_at, newest)
@@ -138,6 +142,18 @@ class EndedVersions:
         if outlasts_expiry(record, newest):
             return False  # It was offloaded to be kept for good, so a later file's lifetime does not apply.
         return self._is_older_than_lifetime(self._last_of_same_file(record).attrs.published_at, newest)
+
+    def _has_enough_files_since(self, time: int, newest: Record) -> bool:
+        """Return whether we hold as many files of a name as its `newest` keeps, all begun at `time` or later.
+
+        Only the files here count, so no node gives up old games for new ones that may never arrive.
+        """
+        attrs = newest.attrs
+        if not attrs.newest_files or attrs.pinned:
+            return False
+        held = self._versions.claimed_versions(newest.key)
+        beginnings = {version.attrs.began_at for version in held if version.attrs.is_rotated}
+        return sum(began_at >= time for began_at in beginnings) >= attrs.newest_files
 
     def _last_of_same_file(self, record: Record) -> Record:
         """Return the latest among `record` and the versions held that are states of the same file."""
@@ -190,7 +206,7 @@ class EndedVersions:
         return Unlisted.EXPIRED if self._is_outlived_remainder(extract, newest) else Unlisted.NO
 
     def _is_outlived_remainder(self, record: Record, newest: Record) -> bool:
-        """Return whether a remainder's source was replaced longer ago than the lifetime of its name.
+        """Return whether a remainder's source was replaced too long ago, or too often since, for its name.
 
         A player has rotated its database for a month, and only then gets a `retention:` rule. The remainders
         were signed without a lifetime.
@@ -198,4 +214,5 @@ class EndedVersions:
         decision = decision_in(record)
         if decision is None or decision.sequence >= newest.sequence or not self._caught_up():
             return False
-        return self._is_older_than_lifetime(decision.heir_began_at, newest)
+        since = decision.heir_began_at
+        return self._is_older_than_lifetime(since, newest) or self._has_enough_files_since(since, newest)
