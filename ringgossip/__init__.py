@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from ringgossip.embedded.peer import open_peer, run_in_thread, run_peer
     from ringgossip.errors import RinggossipError
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 
 # Name -> the module that defines it. A submodule maps to itself.
 _HOMES = {

@@ -23,7 +23,7 @@ from typing import Final
 
 from ringgossip.problems import Problem, problem
 
-OLDEST: Final = (0, 13, 0)
+OLDEST: Final = (0, 14, 0)
 OLDEST_TEXT: Final = ".".join(map(str, OLDEST))
 
 _SOFTWARE: Final = re.compile(r"ringgossip ([0-9]+)\.([0-9]+)\.([0-9]+)")

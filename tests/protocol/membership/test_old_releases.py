@@ -17,7 +17,7 @@ from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 from tests.helpers.cores import KB, RARE_PROBES, core, drain, holders, linked, long_world_of, told, world_of
 
-OLD = "ringgossip 0.12.0"
+OLD = "ringgossip 0.13.0"
 
 
 @pytest.fixture
@@ -56,14 +56,14 @@ def refusals(world: World, index: int) -> list[str]:
     [
         ("ringgossip 0.1.0", True),
         ("ringgossip 0.9.0", True),
-        ("ringgossip 0.12.12", True),
-        ("ringgossip 0.13.0", False),
+        ("ringgossip 0.13.12", True),
+        ("ringgossip 0.14.0", False),
         ("ringgossip 0.100.0", False),
         ("ringgossip 1.0.0rc1", False),
         ("", False),
     ],
 )
-def test_releases_before_0_13_are_too_old(stated: str, expected: bool) -> None:
+def test_releases_before_0_14_are_too_old(stated: str, expected: bool) -> None:
     assert is_too_old(stated) == expected
 
 
