@@ -5,8 +5,8 @@ import io
 import json
 import sqlite3
 import zipfile
-from collections.abc import Iterable
-from contextlib import closing
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -136,6 +136,68 @@ def by_reading(path: Path) -> Any:
         games = each_game(path)
         return f"{len(games)} games, {digest(json.dumps(games).encode())}"
     return f"{len(content)} bytes, {digest(content)}"
+
+
+def _users_entries(folder: Path) -> list[Path]:
+    """Return what is in a folder, without our hidden files and SQLite's."""
+    try:
+        entries = [entry for entry in folder.iterdir() if not entry.name.startswith(".ringgossip")]
+    except FileNotFoundError:
+        return []
+    return [entry for entry in entries if not entry.name.endswith(("-wal", "-shm"))]
+
+
+def each_file(folder: Path, describe: Callable[[Path], Any] = by_target) -> dict[str, Any]:
+    """Describe each file below a folder, by its relative path. Symlinks are followed."""
+    found = {}
+    for entry in _users_entries(folder):
+        if entry.is_dir():
+            found |= {f"{entry.name}/{name}": content for name, content in each_file(entry, describe).items()}
+        else:
+            found[entry.name] = describe(entry)
+    return found
+
+
+def exact_tree(folder: Path) -> dict[str, str]:
+    """Like `each_file`, but also describe symlinks and empty folders."""
+    found = {}
+    for entry in _users_entries(folder):
+        if entry.is_symlink():
+            with suppress(FileNotFoundError):
+                found[entry.name] = f"a symlink to {entry.readlink()}"
+        elif not entry.is_dir():
+            found[entry.name] = by_bytes(entry)
+        elif below := exact_tree(entry):
+            found |= {f"{entry.name}/{name}": content for name, content in below.items()}
+        else:
+            found[entry.name] = "an empty folder"
+    return found
+
+
+def games_in(path: Path) -> list[str]:
+    """Return the id and a digest of each game in a database, or in the whole lines of JSON Lines."""
+    try:
+        if path.suffix == ".jsonl":
+            lines = path.read_bytes().split(b"\n")[:-1]
+            return sorted(f"{json.loads(line)['game_id']} {digest(line)[:12]}" for line in lines)
+        return [f"{game} {content}" for game, content in each_game(path).items()]
+    except FileNotFoundError, sqlite3.OperationalError:
+        return ["unreadable"]
+
+
+def by_game_ids(path: Path) -> str:
+    """Describe a database or JSON Lines by `games_in`."""
+    games = games_in(path)
+    return f"{len(games)} games, {digest(json.dumps(games).encode())}"
+
+
+def next_weights(path: Path) -> bytes:
+    """Return a safetensors file like this one, in which a few numbers have changed."""
+    content = bytearray(path.read_bytes())
+    first_number = 8 + int.from_bytes(content[:8], "little")
+    for position in range(first_number, len(content), 4096):
+        content[position] = (content[position] + 1) % 256
+    return bytes(content)
 
 
 def write(folder: Path, names: Iterable[str], seed: int) -> dict[str, Any]:

@@ -3,15 +3,17 @@
 import json
 import os
 import shutil
+import sqlite3
 import struct
 import subprocess
 import sys
 import tarfile
 import zlib
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from decimal import Decimal
 from pathlib import Path
+from stat import S_ISVTX
 from typing import Any
 
 from blake3 import blake3
@@ -42,33 +44,47 @@ def like(found: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
     return {key: found.get(key) for key in keys}
 
 
-def _adopt_in_index(index: Path, signatures: Signatures, inodes: dict[int, int]) -> None:
+def _run(database: sqlite3.Connection, statement: str, *values: object) -> list[Any]:
+    return database.execute(statement, values).fetchall()
+
+
+def _adopt_in_index(index: sqlite3.Connection, signatures: Signatures, inodes: dict[int, int]) -> None:
     # The index may have the ctime from before a rename, so a file is found by its mtime and inode.
     unpacked = {(mtime, inode): new for (_, mtime, _, inode), new in signatures.items()}
     for table, column in _PACKED_SIGNATURES.items():
-        for (packed,) in change(index, f"SELECT {column} FROM {table} WHERE length({column}) = 32"):
+        for (packed,) in _run(index, f"SELECT {column} FROM {table} WHERE length({column}) = 32"):
             _, mtime, _, inode = _SIGNATURE.unpack(packed)
             if new := unpacked.get((mtime, inode)):
                 statement = f"UPDATE {table} SET {column} = ? WHERE {column} = ?"
-                change(index, statement, _SIGNATURE.pack(*new), packed)
-    for (packed,) in change(index, "SELECT looks FROM folders WHERE length(looks) > 0"):
+                _run(index, statement, _SIGNATURE.pack(*new), packed)
+    for (packed,) in _run(index, "SELECT looks FROM folders WHERE length(looks) > 0"):
         files = (unpacked.get((old[1], old[3]), old) for old in _SIGNATURE.iter_unpack(packed))
         looks = b"".join(_SIGNATURE.pack(*signature) for signature in files)
-        change(index, "UPDATE folders SET looks = ? WHERE looks = ?", looks, packed)
-    for held in change(index, "SELECT mtime, inode FROM holdings"):
+        _run(index, "UPDATE folders SET looks = ? WHERE looks = ?", looks, packed)
+    for held in _run(index, "SELECT mtime, inode FROM holdings"):
         if new := unpacked.get(held):
             statement = "UPDATE holdings SET ctime = ?, inode = ? WHERE mtime = ? AND inode = ?"
-            change(index, statement, *new[2:], *held)
-    for (inode,) in change(index, "SELECT inode FROM lost_files WHERE successor != ''"):
-        change(index, "UPDATE lost_files SET inode = ? WHERE inode = ?", str(inodes[int(inode)]), inode)
+            _run(index, statement, *new[2:], *held)
+    for (inode,) in _run(index, "SELECT inode FROM lost_files WHERE successor != ''"):
+        _run(index, "UPDATE lost_files SET inode = ? WHERE inode = ?", str(inodes[int(inode)]), inode)
 
 
-def _adopt_in_ledger(ledger: Path, signatures: Signatures) -> None:
-    for (entry,) in change(ledger, "SELECT entry FROM delivered"):
+def _adopt_in_ledger(ledger: sqlite3.Connection, signatures: Signatures) -> None:
+    for (entry,) in _run(ledger, "SELECT entry FROM delivered"):
         fields = json.loads(entry)
-        if fields[4]:
-            fields[4] = signatures.get(tuple(fields[4]), fields[4])
-            change(ledger, "UPDATE delivered SET entry = ? WHERE entry = ?", json.dumps(fields), entry)
+        key = "signature" if isinstance(fields, dict) else 4  # Before 0.13.0, an entry was an array.
+        with suppress(KeyError, TypeError):  # The entry has no signature, or its file has changed since.
+            fields[key] = signatures[tuple(fields[key])]
+            _run(ledger, "UPDATE delivered SET entry = ? WHERE entry = ?", json.dumps(fields), entry)
+
+
+def _adopt_in_queue(ledger: Path, inbox: Path) -> None:
+    """A queue's ledger has the inode of its inbox, inverted if an extended attribute marks that folder."""
+    inode = inbox.stat().st_ino
+    with suppress(OSError, AttributeError):
+        os.getxattr(inbox, "user.ringgossip.inbox")
+        inode = ~inode
+    change(ledger, "UPDATE facts SET value = ? WHERE name LIKE 'inode %'", inode)
 
 
 def _adopt_in_watch(watch: Path, inodes: dict[int, int]) -> None:
@@ -111,8 +127,10 @@ class Stored:
     # --- private files, touched only before their peer runs -----------------------------------------
 
     def _restore_extras(self, entry: tarfile.TarInfo) -> None:
-        """Restore an absolute symlink, and the extended attributes, which are headers named `RELEASED.*`."""
+        """Restore an absolute symlink, a sticky bit, and the extended attributes in `RELEASED.*` headers."""
         path, root = self.root / entry.name, str(self.root)
+        if entry.isdir() and entry.mode & S_ISVTX:  # It marks a folder that the peer has closed to others.
+            path.chmod(entry.mode)
         if entry.linkname.startswith("@ROOT@"):
             path.unlink()
             path.symlink_to(entry.linkname.replace("@ROOT@", root))
@@ -145,9 +163,14 @@ class Stored:
                 if column := _PATH_COLUMNS.get(table):
                     change(index, f"UPDATE {table} SET {column} = replace({column}, '@MIRROR@', ?)", name)
         # A remembered marker is named after the hash of the cluster's key and the bucket's address.
-        for marker in list(self.root.glob("*/data/bucket/@BUCKET@.marker")):
-            bucket = f"{self.expected['authority']} None file://{root}/bucket"
+        # From 0.13.0 on, its placeholder is that key.
+        for marker in list(self.root.glob("*/data/bucket/@*@.marker")):
+            key = self.expected["authority"] if marker.stem == "@BUCKET@" else marker.stem.strip("@")
+            bucket = f"{key} None file://{root}/bucket"
             marker.rename(marker.with_stem(blake3(bucket.encode()).hexdigest(8)))
+        for ledger in self.root.glob("*/data/queues/*.db"):
+            change(ledger, "UPDATE batches SET batch = replace(batch, '@ROOT@', ?)", quoted)
+            change(ledger, "UPDATE facts SET name = replace(name, '@ROOT@', ?)", root)
         # A ledger is named after the hash of its folder's path, and delivered symlinks are absolute.
         for ledger in list(self.root.glob("*/data/delivered/@*@.db")):
             folder = ledger.parents[2] / ledger.stem.strip("@").replace("LEDGER", "delivered")
@@ -170,9 +193,13 @@ class Stored:
                 signatures[archived] = stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino
         inodes = {archived[3]: unpacked[3] for archived, unpacked in signatures.items()}
         for index in self.root.glob("*/data/index.db"):
-            _adopt_in_index(index, signatures, inodes)
+            with closing(sqlite3.connect(index)) as database, database:
+                _adopt_in_index(database, signatures, inodes)
         for ledger in self.root.glob("*/data/delivered/*.db"):
-            _adopt_in_ledger(ledger, signatures)
+            with closing(sqlite3.connect(ledger)) as database, database:
+                _adopt_in_ledger(database, signatures)
+        for ledger in self.root.glob("*/data/queues/*.db"):
+            _adopt_in_queue(ledger, ledger.parents[2] / "inbox")
         for watch in list(self.root.glob("*/data/written/*.json")):
             _adopt_in_watch(watch, inodes)
 

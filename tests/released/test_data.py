@@ -8,6 +8,8 @@ import json
 import shutil
 import struct
 import time
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,19 +20,25 @@ import pytest
 from ringgossip.client import Client
 from tests.helpers.cluster import free_port
 from tests.helpers.forked import EarlierDate
+from tests.helpers.release_cases import at_release
 from tests.helpers.waiting import TIMEOUT, until
 from tests.released.contents import (
     append,
     by_bytes,
+    by_game_ids,
     by_games,
     by_reading,
     by_target,
     change,
     checkpoint,
     digest,
+    each_file,
     each_game,
+    exact_tree,
     games_digest,
+    games_in,
     model,
+    next_weights,
     play,
     save,
     select,
@@ -48,6 +56,12 @@ def may_read(old: Stored, node: str, name: str) -> bool:
     with suppress(OSError):
         return get(address, f"/models/alpha/{name}", tls=True, credentials=credentials)[0] == 200
     return False
+
+
+def arrives_apart(old: Stored, folder: str, source: Path, describe: Callable[[Path], Any]) -> None:
+    """Wait until a database that was begun anew is in `NODE+ID/`, beside the `folder` of its node."""
+    pattern = f"{folder}+*/{source.name}"
+    becomes(lambda: [describe(path) for path in old.root.glob(pattern)], [describe(source)])
 
 
 # --- 0.1.0 ----------------------------------------------------------------------------------------
@@ -388,8 +402,10 @@ def continue_0_4_games(old: Stored) -> None:
     numbers = [*range(50, 53), *range(400, 425), *range(500, 515)]
     old.collects("trainer", numbers, old.expected["collected"]["sequence"])
     old.arrives(f"trainer/copies/{player}/selfplay.db", games / "selfplay.db")
-    for name in ("selfplay.db", "arena.db", "batch.db"):
-        old.arrives(f"trainer/games/{player}/{name}", games / name)
+    old.arrives(f"trainer/games/{player}/selfplay.db", games / "selfplay.db")
+    for name in ("arena.db", "batch.db"):
+        arrives_apart(old, f"trainer/games/{player}", games / name, by_games)
+        old.check_files(f"trainer/games/{player}/{name}")
     epochs = {f"games/{player}/selfplay.db": "jsonl_epoch", f"files/{player}/train.log": "file_epoch"}
     for text, key in epochs.items():
         assert old.listed("trainer")[text].metadata.get(key) == before[text]["metadata"].get(key)
@@ -1074,8 +1090,221 @@ def test_0_12_unsent_commit_leaves_and_every_folder_goes_on(sandbox: Sandbox) ->
 
     games = old.root / "player/games"
     play(games / "selfplay.db", range(35, 40))
+    earlier_games = by_reading(games / "again.db")
     play(old.root / "again.db", range(300, 320)).replace(games / "again.db")
-    for name in ("selfplay.db", "again.db"):
-        becomes(partial(by_reading, old.root / "trainer/games/player" / name), by_reading(games / name))
+    delivered = old.root / "trainer/games/player"
+    becomes(partial(by_reading, delivered / "selfplay.db"), by_reading(games / "selfplay.db"))
+    arrives_apart(old, "trainer/games/player", games / "again.db", by_reading)
+    becomes(partial(by_reading, delivered / "again.db"), earlier_games)
     kept = ["games/player/again.db@1", "games/player/cleaned.db@1", "models/trainer/best.safetensors@3"]
     gives(old, "trainer", like(stored, kept))
+
+
+# --- 0.13.0 ---------------------------------------------------------------------------------------
+
+MIRRORS_0_13 = ("checkpoints", "shards", "steps", "experts")
+SHARDS_0_13 = ("policy/model-00001-of-00002.safetensors", "policy/model-00002-of-00002.safetensors")
+
+
+def unpack_0_13(sandbox: Sandbox, *, in_place: bool = True) -> Stored:
+    """Unpack as after an upgrade in place, or else as after a restore from a backup."""
+    old = Stored(sandbox, "0.13.0")
+    if in_place:
+        old.adopt_signatures()
+    for node in ("trainer", "player", "uploader", "actor"):
+        old.remember(node)
+    return old
+
+
+def start_0_13(old: Stored, node: str, seed: str = "", *, within_the_week: bool = True) -> str:
+    """Like `start_0_12`, but also for a node that has never run."""
+    an_hour_later = {"time.time": EarlierDate(time.time() - old.expected["stopped_at"] - 3600)}
+    variables = {"RINGGOSSIP_SEEDS": seed or old.sandbox.silent_address(), "RINGGOSSIP_DRAIN_SECONDS": "0"}
+    return old.start(node, constants=an_hour_later if within_the_week else {}, **variables)["address"]
+
+
+def has_exactly(old: Stored, folder: str, files: dict[str, Any], describe: Any = by_target) -> None:
+    becomes(partial(each_file, old.root / folder, describe), files)
+
+
+class Consumer:
+    """A trainer's program. It takes every item from its inbox, and fails if one was not due."""
+
+    def __init__(self, old: Stored, trainer: str, worker: str, due: Any, may_return: Any = ()) -> None:
+        """`due` and `may_return` are pairs of an item's path in the inbox and its content."""
+        self._inbox, self._outbox = old.root / trainer / "inbox", old.root / worker / "outbox"
+        self._worker = worker
+        self._due = Counter(map(tuple, due))
+        self._may_return = Counter(map(tuple, may_return))
+        self._taken: Counter[tuple[str, str]] = Counter()
+
+    def takes_all(self, last: str) -> None:
+        """Let the worker write one more item. Take items until all have come, and its outbox is empty."""
+        item = save(self._outbox / last, b"\0" + last.encode())
+        self._due[f"{self._worker}/{last}", by_bytes(item)] += 1
+        until(self._take, "the due items, and an empty outbox")
+
+    def _take(self) -> bool:
+        for name, content in each_file(self._inbox).items():
+            (self._inbox / name).unlink()
+            self._taken[name, content] += 1
+        assert self._taken - self._due - self._may_return == Counter()
+        return self._due <= self._taken and not each_file(self._outbox)
+
+
+def test_0_13_history_of_deltas_gives_every_version_without_its_author(sandbox: Sandbox) -> None:
+    old = unpack_0_13(sandbox)
+    start_0_13(old, "player")
+    gives(old, "player", old.expected["versions"])
+    sequences = {text: artifact.sequence for text, artifact in old.listed("player").items()}
+    assert like(sequences, old.expected["listed"]) == old.expected["listed"]
+    has_exactly(old, "player/models", old.expected["folders"]["player/models"])
+    assert exact_tree(old.root / "player/dataset") == old.expected["data set"]
+
+
+@pytest.mark.parametrize("how", ["upgraded", *at_release("restored")])
+def test_0_13_queue_gives_each_due_item_once_also_after_a_kill(sandbox: Sandbox, how: str) -> None:
+    """A restored inbox is another folder, so what was taken while its peer was off may come once more."""
+    in_place = how == "upgraded"
+    old = unpack_0_13(sandbox, in_place=in_place)
+    may_return = () if in_place else old.expected["unseen items"]
+    consumer = Consumer(old, "trainer", "player", old.expected["items"], may_return)
+    start = partial(start_0_13, old, within_the_week=in_place)
+    start("player", start("trainer"))
+    if not in_place:  # Until the peer has checked this folder, it cannot tell a taken item from a lost one.
+        until((old.root / "trainer/inbox/player/unread-0.bin").exists, "the first new item")
+    consumer.takes_all("after-the-upgrade.bin")
+
+    for node in ("player", "trainer"):
+        sandbox.kill(node)
+    start("player", start("trainer"))
+    consumer.takes_all("after-the-kill.bin")
+
+
+def games_below(folder: Path) -> Counter[str]:
+    return Counter(game for games in each_file(folder, games_in).values() for game in games)
+
+
+def test_0_13_games_of_a_replaced_player_keep_their_paths_and_go_on(sandbox: Sandbox) -> None:
+    old = unpack_0_13(sandbox)
+    stored = old.expected["games"]["trainer/games"]
+    delivered, shared = old.root / "trainer/games", old.root / "player/games"
+    for name in stored:
+        if name.endswith(".db"):
+            (delivered / name).unlink()
+    seed = start_0_13(old, "trainer", within_the_week=False)
+    has_exactly(old, "trainer/games", stored, by_game_ids)
+    before = games_below(delivered)
+
+    start_0_13(old, "player", seed, within_the_week=False)
+    becomes(partial(games_below, delivered), before | games_below(shared))
+    with (shared / "growing.jsonl").open("a") as file:  # It ends in half a line.
+        file.write('95", "moves": "00"}\n')
+    play(shared / "selfplay.db", range(60, 65))
+    play(shared / "restored.db", range(155, 160))
+    becomes(partial(games_below, delivered), before | games_below(shared))
+    assert each_file(delivered).keys() == stored.keys()
+    old.arrives("trainer/games/player/growing.jsonl", shared / "growing.jsonl")
+
+
+@pytest.mark.release
+def test_0_13_newcomer_gets_the_last_whole_save_and_the_trainers_paths(sandbox: Sandbox) -> None:
+    old = unpack_0_13(sandbox)
+    seed = start_0_13(old, "player")
+    start_0_13(old, "newcomer", seed)
+    has_exactly(old, "newcomer/models", old.expected["folders"]["player/models"])
+    becomes(partial(exact_tree, old.root / "newcomer/dataset"), old.expected["data set"])
+
+    start_0_13(old, "trainer", seed)
+    games = partial(each_file, describe=by_game_ids)
+    old.meets("newcomer", "trainer")
+    becomes(lambda: games(old.root / "newcomer/games") == games(old.root / "trainer/games"), True)
+    assert games(old.root / "newcomer/games").keys() == old.expected["games"]["trainer/games"].keys()
+
+
+def save_step_7(trainer: Path) -> None:
+    """Write the next save into three mirrors, and delete what each of them rotates."""
+    shutil.copytree(trainer / "checkpoints/checkpoint-600", trainer / "checkpoint-700")
+    weights = trainer / "checkpoint-700/model.safetensors"
+    weights.write_bytes(next_weights(weights))
+    (trainer / "checkpoint-700/trainer_state.json").write_text('{"global_step": 700}')
+    (trainer / "checkpoint-700").rename(trainer / "checkpoints/checkpoint-700")
+    shutil.rmtree(trainer / "checkpoints/checkpoint-500")
+
+    for name in SHARDS_0_13:
+        (trainer / "shards" / name).write_bytes(next_weights(trainer / "shards" / name))
+    index = trainer / "shards/policy/model.safetensors.index.json"
+    index.write_bytes(index.read_bytes())
+    (trainer / "shards/policy/config.json").write_text('{"step": 7}')
+
+    run = trainer / "steps/run"
+    (run / "step-7").mkdir()
+    for name in ("actor.safetensors", "critic.safetensors"):
+        (run / "step-7" / name).write_bytes(next_weights(run / "step-6" / name))
+    (run / "latest").write_text("step-7")
+    shutil.rmtree(run / "step-6")
+
+
+@pytest.mark.release
+def test_0_13_mirrors_go_on_and_roll_back_through_their_deltas(sandbox: Sandbox) -> None:
+    """After two more saves, the first is at the far end of each chain of deltas."""
+    old = unpack_0_13(sandbox)
+    trainer = old.root / "trainer"
+    start_0_13(old, "player", start_0_13(old, "trainer"))
+    delivers(old, "player/models", old.expected["last save"])
+
+    save_step_7(trainer)
+    save(trainer / "dataset/train/part-3.bin", b"\0 the third part")
+    (trainer / "dataset/current.bin").unlink()
+    (trainer / "dataset/current.bin").symlink_to("train/part-3.bin")
+    (trainer / "dataset/train/part-2.bin").unlink()
+    (trainer / "dataset/cache").rmdir()
+    saved = {name: file for mirror in MIRRORS_0_13 for name, file in each_file(trainer / mirror).items()}
+    has_exactly(old, "player/models", saved)
+    becomes(partial(exact_tree, old.root / "player/dataset"), exact_tree(trainer / "dataset"))
+
+    def roll_back(kind: str, name: str, *flags: str) -> None:
+        old.ask("trainer", "rollback", kind, name, "--to", 1, *flags, "--copies", 1, "--timeout", TIMEOUT)
+
+    roll_back("models", "checkpoint-100")
+    for name in (SHARDS_0_13[0], "run/step-1/actor.safetensors", "experts/layer-0/expert-0.safetensors"):
+        roll_back("models", name, "--save")
+    delivers(old, "player/models", old.expected["first save"])
+    old.arrives("player/models/run/step-7", "gone")
+    for name in ("train/part-0.bin", "train/part-1.bin"):
+        roll_back("dataset", name)
+        old.arrives(f"player/dataset/{name}", old.expected["versions"][f"dataset/trainer/{name}@1"])
+
+
+@pytest.mark.release
+def test_0_13_bucket_alone_gives_the_last_save_the_games_and_the_untaken_items(sandbox: Sandbox) -> None:
+    old = unpack_0_13(sandbox)
+    folders = old.expected["folders"]
+    start_0_13(old, "successor", within_the_week=False)
+    has_exactly(old, "successor/models", folders["uploader/models"])
+    has_exactly(old, "successor/games", old.expected["games"]["uploader/games"], by_game_ids)
+    has_exactly(old, "successor/inbox", folders["uploader/inbox"])
+    sandbox.stop("successor")
+    assert each_file(old.root / "successor/inbox") == folders["uploader/inbox"]
+
+
+@pytest.mark.release
+def test_0_13_uploader_serves_a_missed_save_and_adds_to_its_bucket(sandbox: Sandbox) -> None:
+    old = unpack_0_13(sandbox)
+    folders = old.expected["folders"]
+    start_0_13(old, "actor", start_0_13(old, "uploader"))
+    taken = {name: file for name, file in folders["uploader/models"].items() if "optimizer" not in name}
+    has_exactly(old, "actor/models", taken)
+    Consumer(old, "uploader", "actor", folders["uploader/inbox"].items()).takes_all("after-the-upgrade.bin")
+
+    saved = checkpoint(old.root / "uploader/models", 400)
+    append(games := old.root / "actor/games/selfplay.jsonl", range(30, 40))
+    old.arrives("uploader/games/actor/selfplay.jsonl", games)
+    old.arrives("actor/models/checkpoint-400", saved)
+    sandbox.stop("actor")
+    old.ask("uploader", "drain", "--deadline", TIMEOUT)
+    sandbox.stop("uploader")
+    assert by_bytes(old.restore("games/actor/selfplay.jsonl")) == by_bytes(games)
+    shutil.rmtree(old.root / "bucket/members")  # Its address would be dialled.
+    start_0_13(old, "successor")
+    old.arrives("successor/models/checkpoint-400", saved)
