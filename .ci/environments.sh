@@ -106,14 +106,14 @@ install_baselines() {  # the programs that benchmarks compare with
 }
 
 install_last_release() {  # for the tests of an upgrade, and of programs that keep its library
-    local version=0.12.0 commit=cbca49a6
+    local version=0.13.0 commit=f500549d
     local venv="$scratch/released-$version"
     need venv
     git cat-file -e "$commit" 2>/dev/null || fail "this clone lacks $version, which is commit $commit: git fetch --unshallow"
     git archive --prefix="$version/" "$commit" | tar x -C "$scratch"
     python3 -m venv --without-pip "$venv"
     pip_install "$venv" "$scratch/$version"
-    echo "RINGGOSSIP_RELEASED_0_12=$venv/bin/python" >>"$variables"
+    echo "RINGGOSSIP_RELEASED_0_13=$venv/bin/python" >>"$variables"
 }
 
 install_newest_python() {

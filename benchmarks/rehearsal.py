@@ -402,7 +402,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float)
     parser.add_argument(
         "--released",
-        default=os.environ.get("RINGGOSSIP_RELEASED_0_12"),
+        default=os.environ.get("RINGGOSSIP_RELEASED_0_13"),
         help="a Python with the last release",
     )
     parser.add_argument("--logs", type=Path, help="keep the peers' logs in this new folder")

@@ -146,6 +146,7 @@ def test_both_groups_of_an_upgrade_read_what_the_other_wrote(cluster: Cluster, t
         "from ringgossip.cli import main; exit(main())"
     )
     pythons, written = {"old": python_of(NEWEST), "new": sys.executable}, {}
+    first_versions = {}
 
     def start(name: str, release: str) -> Node:
         return cluster.node(name, bucket=bucket, seeds=[]).start(
@@ -161,14 +162,20 @@ def test_both_groups_of_an_upgrade_read_what_the_other_wrote(cluster: Cluster, t
                     database.execute("DELETE FROM games WHERE rowid < 8")
                     database.commit()
                 author.client.publish("games", path, copies=1, timeout=60)
+                if step == 0:
+                    first = author.client.wait_for("games", path.name)
+                    first_versions[release] = Path(first.path).read_bytes()
         written[release] = Path(author.client.wait_for("games", path.name).path).read_bytes()
         author.kill()
     assert list(disk.glob("records/*/-kept-*"))
-    for release, other in (("old", "new"), ("new", "old")):
+    # The second version has none of the first one's games, so for our author it begins a new file. Those
+    # games are then an artifact of their own: the author's, or the reader's if the author was killed first.
+    for release, other, earlier in (("old", "new", "*/new.earlier-*.db"), ("new", "old", "*/old.db@1")):
         reader = start(f"{release}-reader", release)
         replica = Path(reader.client.wait_for("games", f"{other}.db", timeout=60).path)
         assert replica.read_bytes() == written[other]
-        until(replica.with_name(f"{other}.db@1").exists, "the version from before it shrank")
+        kept = until(lambda: list(replica.parents[1].glob(earlier)), "the deleted games")  # noqa: B023
+        assert kept[0].read_bytes() == first_versions[other]
         reader.kill()
         assert restore.main([str(disk), f"games/{other}-author/{other}.db", str(tmp_path / other)]) is None
         assert (tmp_path / other).read_bytes() == written[other]

@@ -7,8 +7,8 @@ import os
 
 import pytest
 
-NEWEST = "0.12.0"
-VARIABLES = {NEWEST: "RINGGOSSIP_RELEASED_0_12"}
+NEWEST = "0.13.0"
+VARIABLES = {NEWEST: "RINGGOSSIP_RELEASED_0_13"}
 
 
 def python_of(version: str) -> str:

@@ -49,6 +49,7 @@ def use_artifacts(peer: Any) -> None:
     assert peer.rollback("models", "best.pth", 1, save=True).artifact.sequence == 3
     assert Path(peer.wait_for("models", "best.pth").path).read_bytes() == model(1)
     assert peer.wait_for_all("npz") == []
+    assert isinstance(error_of(peer.wait_for_checkpoint, "npz", after="", timeout=0), TimedOut)
     text = peer.artifact("models", "a", "best.pth").text
     assert [found.text for found in (*peer.artifacts("models"), *peer.signed_by("a"))] == [text, text]
     assert peer.explain(text, "b").node == "b"

@@ -105,6 +105,9 @@ def use_client(facts: Facts) -> None:
         assert facts.answer("connect.collected().since()", list(peer.collected(**BOARD).since(0)))
         delivered = peer.wait_for("models", "best.pth", delivered=True, timeout=TIMEOUT)
         assert Path(delivered.path) == Path.cwd() / "delivered/best.pth"
+        checkpoint = peer.wait_for_checkpoint("models", after="", timeout=TIMEOUT)
+        facts.answer("connect.wait_for_checkpoint()", checkpoint)
+        facts.uses("what to do with connect.wait_for_checkpoint()", checkpoint)
         models = facts.answer("connect.wait_for_all()", peer.wait_for_all("models", timeout=TIMEOUT))
         facts.uses("what to do with connect.wait_for_all()", models)
         facts.answer("connect.expire(dry_run=True)", peer.expire(Path("mirrored").resolve(), dry_run=True))

@@ -12,15 +12,6 @@ from tests.released.behaviour.playing import SETUPS, play
 from tests.released.surface import RELEASE
 
 RECORDED = json.loads((RELEASE / "behaviour.json").read_text())
-# Changed on purpose, with a row in the changelog: a replaced machine's games keep their path.
-_REPLACED = {
-    "2 files": ["c/selfplay.jsonl: symlink, from step 1", "c+ID/selfplay.jsonl: symlink, from step 2"],
-    "2 listed": ["HOLDER/selfplay.earlier-ID.jsonl", "c/selfplay.jsonl"],
-    "wait": ["c/selfplay.jsonl", "c+ID/selfplay.jsonl"],
-    "wait --all": ["c+ID/selfplay.jsonl", "c/selfplay.jsonl"],
-}
-RECORDED["games of a replaced machine"] |= _REPLACED
-RECORDED["second_paths"] |= _REPLACED
 
 
 @pytest.mark.slow
@@ -38,4 +29,4 @@ def test_reader_sees_what_was_recorded(name: str, tmp_path: Path) -> None:
 def test_setups_use_every_released_key(block: str, rule: type) -> None:
     used = {key for setup in SETUPS.values() for entry in setup.get(block, ()) for key in entry}
     keys = {field.name.removesuffix("_") for field in fields(rule)}
-    assert keys - used - {"kind", "folder", "outbox"} == set()  # No release has `outbox` yet.
+    assert keys - used - {"kind", "folder"} == set()

@@ -250,8 +250,8 @@ class Tour:
                 page = self.facts.answer(f"GET {path}, its keys", json.loads(body))
                 assert not query or page["artifacts"]
 
-    def event(self, subject: str, name: str, stream: str = "out") -> None:
-        events = until(lambda: [one for one in self.sandbox.lines("a", stream) if one.get("event") == name])
+    def event(self, subject: str, name: str, stream: str = "out", node: str = "a") -> None:
+        events = until(lambda: [one for one in self.sandbox.lines(node, stream) if one.get("event") == name])
         self.facts.answer(subject, events[0])
 
     def https(self) -> None:
@@ -302,9 +302,13 @@ class Tour:
         ask = partial(self.ask, RINGGOSSIP_DATA=str(self.root / "e"))
         (self.root / "e.yaml").write_text(json.dumps({"disk": {"min_free_bytes": 0, "floor_bytes": 0}}))
         ask("config check --config e.yaml", subject="config check before the first start")
-        words = f"start --config e.yaml --data e --listen {HOST}:0 --mirror models=e-out --commits".split()
+        status_address = f"{HOST}:{free_port(HOST)}"
+        words = f"start --config e.yaml --data e --listen {HOST}:0 --status {status_address}".split()
+        words += ["--mirror", "models=e-out", "--commits", "--inbox", "rollouts=e-in"]
         self.facts.answer("start --json", self.sandbox.start("e", *words, constants=FOUNDER))
         self.committing()
+        self.queueing()
+        self.following_the_run(status_address)
         ask("token", subject="token alone")
         for line in (
             "token --names lab-* --may all -o lab.token",
@@ -318,8 +322,9 @@ class Tour:
         ask("stop")
 
     def committing(self) -> None:
-        """`g` holds the commits of `e`, and so has their history."""
+        """`g` is a worker. It holds the commits of `e`, and so has their history."""
         words = f"join @e/join.token --config e.yaml --data g --listen {HOST}:0".split()
+        words += ["--deliver", "models=g-in", "--skip", "optimizer.pt", "--outbox", "rollouts=g-out"]
         self.facts.answer("join --json", self.sandbox.start("g", *words))
         folder = self.root / "e-out"
         for step in (1, 2, 3):
@@ -337,6 +342,35 @@ class Tour:
         shutil.rmtree(folder / "step-1")
         self.ask("commit e-out --data e --copies 1 --timeout", TIMEOUT)
         assert self.ask("versions models --data e", subject="versions without a name")["versions"]
+
+    def queueing(self) -> None:
+        """An item of `g` stays in the inbox of `e`, because no program takes it."""
+        save(self.root / "g-out/batch-1.bin", b"\0 a rollout")
+        self.ask("wait rollouts --all --delivered --data e --timeout", TIMEOUT, subject="wait for a queue")
+        worker = self.json("status", "--data", "g")["node"]
+        items = (str(path.relative_to(self.root)) for path in self.root.glob("e-in/*/*"))
+        self.facts.among("the path of an item", [item.replace(worker, "NODE") for item in items])
+        batches = self.json("artifacts", "rollouts", "--data", "e")["artifacts"]
+        names = [re.sub(r"\d+$", "NUMBER", batch["name"]).replace(worker, "NODE") for batch in batches]
+        self.facts.among("the name of a batch", names)
+        self.event("an item's event as JSON", "ArtifactDelivered", node="e")
+
+    def following_the_run(self, status_address: str) -> None:
+        """The worker loads a checkpoint, and the trainer shows that beside the waiting item."""
+        words = "--after", "", "--data", "g", "--timeout", TIMEOUT
+        path = self.ask("wait models", *words, subject="wait --after")["artifact"]["path"]
+        self.facts.among("the path of wait --after", [re.sub(r"\d$", "N", os.path.relpath(path, self.root))])
+
+        def has_all_figures() -> bool:
+            status = self.json("status", "--data", "e")
+            has_cost = any(checkpoint["cost_bytes"] is not None for checkpoint in status["checkpoints"])
+            has_worker = any(queue["workers"] for queue in status["queues"])
+            return has_cost and has_worker and any(reader["checkpoint"] for reader in status["readers"])
+
+        until(has_all_figures, "the figures of the run")
+        self.ask("status --data e", subject="status of a trainer")
+        self.ask("top --data e", subject="top of a trainer")
+        self.facts.among("metrics of a run", metrics(get(status_address, "/metrics")[2].decode()))
 
     def collecting_a_table(self) -> None:
         change(self.root / "elo.db", "CREATE TABLE matches(id TEXT PRIMARY KEY, board TEXT)")

@@ -10,12 +10,14 @@ second trainer. The peers then get `_STEP_SECONDS`.
 | `NAME` | writes a model or an array, which states the number of its step |
 | `NAME=TEXT` | writes that text, which may be empty, or have escaped newlines |
 | `NAME+` | appends a line, or adds a game to a database |
+| `NAME/` | makes an empty folder |
 | `NAME->TARGET` | makes a symlink |
 | `NAME=>NEW` | renames |
 | `-NAME` | deletes |
 | `commit` | commits the folder, after the other words |
 | `c: replaced` | loses the machine; a new one takes its name, before the other words |
 | `pause` | waits for the time of a further step |
+| `b: next` | calls `wait --after` with the path that it got last |
 """
 
 import json
@@ -49,7 +51,7 @@ SETUPS: dict[str, dict[str, Any]] = yaml.safe_load(Path(__file__).with_name("set
 
 _STEP_SECONDS = 20
 _BETWEEN_FILES = 0.01
-_NO_FILES = ("commit", "pause", "replaced")
+_NO_FILES = ("commit", "next", "pause", "replaced")
 _LOG_NAME = ["sh", "-c", 'echo "$RINGGOSSIP_NAME" >> ../ran']  # what `run: log` stands for
 _SSH = '#!/bin/sh\nwhile [ "$1" != localhost ]; do shift; done; shift; cd "${0%/*}/a" && exec sh -c "$*"\n'
 _CODES = {"not_published", "mirror_holds_back", "not_delivered", "delivery_incomplete", "command_failed"}
@@ -90,12 +92,14 @@ async def _play(setup: dict[str, Any], top: Path) -> Seen:
         async def start(node: str) -> None:
             folders[node].mkdir(parents=True)
             keys = _keys(setup, kind, node) | {"seeds": [str(peer.address) for peer in peers.values()]}
+            may = None if node == "b" else setup.get("may")
             machines[node] = await running.enter_async_context(AsyncExitStack())
-            peers[node] = await machines[node].enter_async_context(_open_peer(top, node, keys))
+            peers[node] = await machines[node].enter_async_context(_open_peer(top, node, keys, may))
 
         for node in sorted({"a", "b", *(node for node, _, _ in steps if node)}):
             await start(node)
         await trio.sleep(2)
+        checkpoint = ""
         for number, (node, _, text) in enumerate(steps, 1):
             words = text.split()
             if "replaced" in words:
@@ -107,9 +111,15 @@ async def _play(setup: dict[str, Any], top: Path) -> Seen:
             _do([word for word in words if word not in _NO_FILES], folders[node or "a"], number)
             if "commit" in words:
                 await peers[node or "a"].commit(folders[node or "a"])
+            if "next" in words:
+                found = await peers["b"].wait_for_checkpoint(kind, after=checkpoint, timeout=5)
+                checkpoint = str(found.path)
+                seen[f"{number} wait --after"] = [checkpoint.removeprefix(f"{folders['b']}/")]
             await trio.sleep(_STEP_SECONDS * (1 + words.count("pause")))
             seen[f"{number} files"] = list(_files(folders["b"]))
             seen[f"{number} listed"] = sorted(map(_listed, peers["b"].artifacts()))
+            if any(entry.get("outbox") for entry in setup.get("share", ())):
+                seen[f"{number} outbox"] = list(_files(folders["a"]))
             seen[f"{number} run"] = _take_runs(top / "b/ran")
         problems = ((node, found["code"]) for node in peers for found in peers[node].status()["problems"])
         seen["problems"] = sorted({f"{node} {code}" for node, code in problems if code in _CODES})
@@ -130,12 +140,12 @@ def _keys(setup: dict[str, Any], kind: str, node: str) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def _open_peer(top: Path, node: str, keys: dict[str, Any]) -> AsyncIterator[Peer]:
+async def _open_peer(top: Path, node: str, keys: dict[str, Any], may: Any) -> AsyncIterator[Peer]:
     keys = keys | {
         "cluster": "recorded",
         "node": node,
         "data": "data",
-        "credentials": str(enroll(top / "authority", node, top / node / "credentials")),
+        "credentials": str(enroll(top / "authority", node, top / node / "credentials", may=may)),
         "listen": "127.0.0.1:0",
         "disk": {"min_free_bytes": 0, "floor_bytes": 0},
     }
@@ -179,6 +189,8 @@ def _do(words: list[str], folder: Path, step: int) -> None:
         path = folder / name.removeprefix("-")
         if name.startswith("-"):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
+        elif word.endswith("/"):
+            path.mkdir(parents=True)
         elif action == "=>":
             path.rename(folder / argument)
         else:
@@ -259,7 +271,7 @@ async def _answers(reader: Peer, kind: str, folder: Path) -> Seen:
         except RinggossipError as error:
             seen["wait"].append(f"{name}: exit code {error.exit_code}")
     try:
-        everything = await reader.wait_for_all(kind, timeout=5)
+        everything = await reader.wait_for_all(kind, timeout=_STEP_SECONDS)
         return seen | {"wait --all": [os.path.relpath(found.path, folder) for found in everything]}
     except RinggossipError as error:
         return seen | {"wait --all": [f"exit code {error.exit_code}"]}

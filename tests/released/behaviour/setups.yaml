@@ -2,6 +2,7 @@
 #
 # Unless a setup says otherwise, the trainer `a` mirrors models from `out/`, and the reader `b` delivers
 # them to `in/`. `share` and `retention` are the trainers' keys; `deliver` and `keep` are the reader's.
+# `may` lists the kinds that the trainers may publish, by default all.
 
 programs:
   overwrites: &overwrites [best.pth, best.pth, best.pth]
@@ -205,3 +206,60 @@ setups:
     share: [{dedupe: true}]
     deliver: [{dedupe: true}]
     steps: [best.pth=1, "c: best.pth=1", "c: best.pth=2", best.pth=3]
+
+  # --- queues and inboxes ---------------------------------------------------------------------------
+  queue:
+    kind: rollouts
+    share: &outbox [{outbox: true}]
+    deliver: &inbox [{once: true, by_node: true}]
+    steps: [one.bin deep/two.bin, "b: -a/one.bin", "c: one.bin", "b: -a/deep/two.bin"]
+  queue, with an item that is written again:
+    kind: rollouts
+    share: *outbox
+    deliver: *inbox
+    steps: [item.bin, item.bin, "b: -a/item.bin"]
+  queue, with appended lines:
+    kind: rollouts
+    share: *outbox
+    deliver: *inbox
+    steps: [items.jsonl+, items.jsonl+, "b: -a/items.jsonl"]
+  once, rotated: {deliver: [{once: true}], steps: *rotates}
+  once with replace, rotated: {deliver: [{once: true, replace: true}], steps: *rotates}
+
+  # --- names of your own ----------------------------------------------------------------------------
+  data set:
+    kind: dataset
+    steps:
+      - train/part-0.bin train/part-1.bin train/_SUCCESS= cache/ default->train current->train/part-1.bin
+      - train/part-2.bin current->train/part-2.bin -train/part-1.bin -cache pause
+  unusual names: {kind: dataset, steps: ["pass@1/aux.json={} größe.bin"]}
+  two workers: {kind: rollouts, may: [rollouts], share: [{}], steps: [batch.bin, "c: batch.bin"]}
+  two workers, in one folder:
+    kind: rollouts
+    may: [rollouts]
+    share: [{}]
+    deliver: [{by_node: false}]
+    steps: [batch.bin, "c: batch.bin"]
+
+  # --- checkpoints ----------------------------------------------------------------------------------
+  next checkpoint, of folders:
+    steps: [step-1/model.pt step-1/optimizer.pt, "b: next", step-2/model.pt step-2/optimizer.pt, "b: next"]
+  next checkpoint, of files:
+    steps: [model-1.pt optimizer-1.pt last.pt, "b: next", model-2.pt optimizer-2.pt last.pt, "b: next"]
+  next checkpoint, overwritten: {steps: [model.pt, "b: next", model.pt, "b: next", model.pt, "b: next"]}
+  skipped inside a checkpoint:
+    deliver: [{exclude: [optimizer.pt]}]
+    steps: [checkpoint-1/model.pt checkpoint-1/optimizer.pt checkpoint-1/trainer_state.json=1]
+  excluded inside a checkpoint:
+    share: [{mirror: true, exclude: [optimizer.pt]}]
+    steps: [checkpoint-1/model.pt checkpoint-1/optimizer.pt checkpoint-1/trainer_state.json=1]
+  newest, of files with one step:
+    retention: [{newest: 1}]
+    steps: [actor-1.pt critic-1.pt, actor-2.pt critic-2.pt]
+  mirror of two series: {steps: [run-1/step-1.pt, run-2/step-1.pt, run-2/step-2.pt -run-2/step-1.pt, -run-1 pause]}
+
+  # --- what is not sent, and what stays -------------------------------------------------------------
+  secrets: {kind: files, share: [{}], steps: [train.log+ .env=KEY=1 run/.netrc=1 .git/config=1]}
+  secrets, spelled out: {kind: files, share: [{match: ["*", .env]}], steps: [train.log+ .env=KEY=1 .netrc=1]}
+  truncated: {kind: dataset, steps: ["index.json=[1]", "index.json=[1,", "index.json=[1,2]"]}
+  games, begun anew: {kind: games, share: [{}], steps: [selfplay.db+, -selfplay.db selfplay.db+]}
