@@ -14,7 +14,7 @@ import click
 
 from ringgossip._base.text import quoted
 from ringgossip.cli.app import COMMANDS, app
-from ringgossip.cli.manual_pages import PAGES, PARTS, RENAMED
+from ringgossip.cli.manual_pages import PAGES, PARTS
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit
 from ringgossip.errors import UsageError
@@ -38,7 +38,7 @@ def help_command(topic: str | None, as_json: bool) -> None:
         # Accept `ringgossip help publish`, as git does.
         app.main([topic, "--help"], prog_name="ringgossip", standalone_mode=False)
         return
-    text = page(RENAMED.get(topic, topic))
+    text = page(topic)
     if not as_json and sys.stdout.isatty():
         _show_in_terminal(text)
     else:

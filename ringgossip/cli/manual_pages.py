@@ -67,12 +67,3 @@ PARTS = {
 PAGES = {name: f"{part.lower()}/{name}.md" for part, names in PARTS.items() for name in names}
 PAGES["changelog"] = "../CHANGELOG.md"
 PAGES["contents"] = "contents.md"
-# The manual of 0.12.0 shows these topics.
-RENAMED = {
-    "avoid-duplicate-files": "replace-rsync",
-    "duplicate-rules": "your-own-files",
-    "name-your-own-folders": "run-reinforcement-learning",
-    "releases": "changelog",
-    "try-it-on-one-machine": "start-a-cluster",
-    "upgrade-or-downgrade": "upgrade",
-}
