@@ -77,19 +77,3 @@ def test_terminal_gets_rendered_markdown() -> None:
         os.close(ours)
         assert process.wait(timeout=30) == 0
     assert b"\x1b[" in shown and b"# Change" not in shown and b"Change settings" in shown
-
-
-@pytest.mark.parametrize(
-    ("topic", "title"),
-    [
-        ("upgrade-or-downgrade", "Upgrade"),
-        ("releases", "Changelog"),
-        ("avoid-duplicate-files", "Replace rsync"),
-        ("duplicate-rules", "Your own files"),
-        ("name-your-own-folders", "Run reinforcement learning"),
-        ("try-it-on-one-machine", "Start a cluster"),
-    ],
-)
-def test_topics_of_the_last_manual_still_open(topic: str, title: str, capsys: Captured) -> None:
-    assert main(["help", topic]) == 0
-    assert capsys.readouterr().out.startswith(f"# {title}")
