@@ -102,7 +102,7 @@ class ReplacementSteps(HostSteps):
         for (game_id,) in rows:
             self._history.games[game_id].is_deleted = True
 
-    async def rotate(self, machine: ImportedMachine, keys: Data) -> None:
+    async def begin_anew(self, machine: ImportedMachine, keys: Data) -> None:
         """Record a last game into the file `name`, and make way for the next file, as `how` says."""
         path, how = machine.games / keys["name"], keys["how"]
         if machine.peer is None or not path.exists():
@@ -296,7 +296,7 @@ class _Drawing:
             hows = [self._choice(ROTATIONS) for _ in "bc"]
             for host, how in zip("bc", hows, strict=True):
                 name = self._lines if how == "offload" and self._chance(0.4) else DATABASE
-                self._step("rotate", host, name=name, how=how)
+                self._step("begin_anew", host, name=name, how=how)
             self._now += _SENDING if {"offload", "checkout"} & set(hows) else self._choice((0.1, 2))
         for host in "bc":
             self._step("record", host, name=DATABASE, games=2)
