@@ -98,7 +98,7 @@ class JoinedMachine(_FromFlags):
         while new.grant.not_before <= old.grant.not_before:  # These are whole seconds of real time.
             await real_sleep(0.1)
             new = make_token(
-                self._keys / AUTHORITY, validity=start.EXTENDED_VALIDITY, seeds=old.seeds, may=old.grant.may
+                self._keys / AUTHORITY, validity=None, seeds=old.seeds, may=old.grant.may
             )
         (self.disk / JOIN_TOKEN).write_text(new.text())
 
