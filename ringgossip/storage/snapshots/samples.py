@@ -14,7 +14,7 @@ Whether a changed row was edited or is another game depends on what the peer has
 
 The *payload* is the columns whose values are long, and differ in all sampled rows.
 
-Every query is an index lookup, so the cost does not depend on the size of the database. Without a
+Every query is an index lookup or has a limit, so the cost does not depend on the size of the database. Without a
 table `games`, the same file continues the database, and so does another that has all sampled rows.
 Without `game_moves`, any large table may hold the data of the games: see `deleted_rows`. Its rows are
 also counted (`row_counts.py`), which finds deletions between the sampled ones.
@@ -48,6 +48,7 @@ _FLAG_VALUES: Final = 2  # A column with no more different values in the sample 
 _PAYLOAD_BYTES: Final = 65  # longer than an id, a time or a hash
 _MAX_ROWS: Final = 2**30  # Rowids that are further apart are times, or random.
 _MAX_SCANNED: Final = 1024  # rows of a table WITHOUT ROWID. With as many, it may have any size.
+_MAX_SEARCHED: Final = 100_000  # rows that may have been added between two versions
 _MAX_TABLES: Final = 64
 _MIN_TABLE_SHARE: Final = 0.1  # of the largest table's bytes. A smaller table is taken for a queue or a log.
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
@@ -253,6 +254,8 @@ def begins_anew(database: Queryable, file: str, earlier: Sample) -> bool:
     """
     if not earlier.games:
         return False
+    if _has_renumbered_rows(database, earlier):
+        return False
     if file != earlier.file or not _columns(database, earlier.table):
         return True
     try:
@@ -261,6 +264,24 @@ def begins_anew(database: Queryable, file: str, earlier: Sample) -> bool:
         return False  # A migration has dropped a column.
     equal_by_chance = 0 if tells_games_apart(earlier) else _MIN_SAME * len(found)
     return found[0] is None and found.count(True) <= equal_by_chance
+
+
+def _has_renumbered_rows(database: Queryable, earlier: Sample) -> bool:
+    """Return whether the newest sampled rows of a table without a key are among its last rows.
+
+    A program deletes its oldest games and runs VACUUM, which gives each remaining row another rowid.
+    """
+    if earlier.key != ["rowid"] or not tells_games_apart(earlier):
+        return False
+    missing = {tuple(game.values) for game in (earlier.games or [])[:_NEWEST]}
+    values = ", ".join(map(_tail, earlier.columns))
+    query = f"SELECT {values} FROM {quoted(earlier.table)} AS t ORDER BY t._rowid_ DESC LIMIT {_MAX_SEARCHED}"
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        for row in database.execute(query):
+            missing.discard(tuple(map(_digest_of_value, row)))
+            if not missing:
+                return True
+    return False
 
 
 def is_sampled_file(path: Path, earlier: Sample) -> bool:
