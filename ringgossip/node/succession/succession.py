@@ -107,8 +107,8 @@ class Succession:
         self._pairs: dict[Record, _Pair] = {}  # by their earlier versions, which we retain
         self._renamed: dict[Record, list[ArtifactKey]] = {}  # possible heirs of other names
         self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
-        # For each earlier version: the artifacts whose present files are not its heirs.
-        self._unrelated: dict[Record, dict[ArtifactKey, _Unrelated]] = {}
+        # For each earlier version: the artifacts whose first, or present rotated, files are not its heirs.
+        self._unrelated: dict[Record, dict[tuple[ArtifactKey, bool], _Unrelated]] = {}
         self._examined: dict[str, int] = {}  # for names of several authors: a hash of what was compared
         self._elsewhere: dict[ArtifactKey, tuple[int, list[Record]]] = {}  # `began_at`, and others' versions
         self._dirty: dict[str, None] = {}  # names
@@ -270,11 +270,12 @@ class Succession:
         return earlier not in self._pairs and self._why_unrelated(earlier, heir) is None
 
     def _why_unrelated(self, earlier: Record, heir: Record) -> _Basis | None:
-        found = self._unrelated.get(earlier, {}).get(heir.key)
+        found = self._unrelated.get(earlier, {}).get((heir.key, heir.attrs.is_rotated))
         return found.basis if found is not None and found.state == _state_of(heir) else None
 
     def _note_unrelated(self, earlier: Record, heir: Record, basis: _Basis) -> None:
-        self._unrelated.setdefault(earlier, {})[heir.key] = _Unrelated(_state_of(heir), basis)
+        heirs = self._unrelated.setdefault(earlier, {})
+        heirs[heir.key, heir.attrs.is_rotated] = _Unrelated(_state_of(heir), basis)
 
     def _needs_lookup(self, record: Record) -> bool:
         """The catalog lists only the newest version, so other holders must tell us of earlier files."""
@@ -302,6 +303,7 @@ class Succession:
         held = self._held_named(name)
         times = sorted(record.attrs.published_at for record in held)
         played = [record for record in held if decision_in(record) is None]  # No remainder is an heir.
+        played += list(filter(None, map(self._before_rotations, played)))
         for earlier in held:
             if (other := await self._heir_among(earlier, played, times)) is not None:
                 found[earlier] = other, True
@@ -311,6 +313,16 @@ class Succession:
                 self._forget(earlier)
         for earlier, (heir, overlaps) in found.items():
             self._note(earlier, heir, overlaps=overlaps)
+
+    def _before_rotations(self, record: Record) -> Record | None:
+        """Return the file with which a data folder began a name that it has rotated since, if we hold that.
+
+        A new machine goes on with a lost one's database, and rotates it before we have compared the two.
+        """
+        if not record.attrs.is_rotated:
+            return None
+        firsts = (held for held in self._query.claimed_versions(record.key) if not held.attrs.is_rotated)
+        return max(firsts, key=lambda held: held.sequence, default=None)
 
     async def _heir_among(self, earlier: Record, named: list[Record], times: list[int]) -> Record | None:
         """Return the first later file of another artifact that has any of a file's games.

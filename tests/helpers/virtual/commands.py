@@ -97,9 +97,7 @@ class JoinedMachine(_FromFlags):
         old = new = read_token(token_text(self.disk / JOIN_TOKEN))
         while new.grant.not_before <= old.grant.not_before:  # These are whole seconds of real time.
             await real_sleep(0.1)
-            new = make_token(
-                self._keys / AUTHORITY, validity=None, seeds=old.seeds, may=old.grant.may
-            )
+            new = make_token(self._keys / AUTHORITY, validity=None, seeds=old.seeds, may=old.grant.may)
         (self.disk / JOIN_TOKEN).write_text(new.text())
 
 

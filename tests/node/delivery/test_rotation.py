@@ -87,6 +87,36 @@ async def test_games_that_the_user_deletes_stay_away(start, a, b):
     assert files(a) == ["b/s.db"]
 
 
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_clean_up_that_renumbers_the_rows_is_no_rotation(tmp_path, is_copy):
+    @on(a=READER, b=PLAIN_PLAYER)
+    async def story(start, a, b):
+        path = play(b, "s.db", *OLD)
+        await finds(a, *OLD)
+        execute(path, "DELETE FROM games WHERE rowid <= 20; INSERT INTO games VALUES('new')")
+        execute(path, f"VACUUM INTO '{b.work}/copy'" if is_copy else "VACUUM")
+        if is_copy:
+            (b.work / "copy").rename(path)
+        await finds(a, *OLD[20:], "new")
+        assert files(a) == ["b/s.db"]
+
+    story(tmp_path)
+
+
+@on(a={"command": "start", "deliver": [GAMES]}, b={"command": "join", "share": [GAMES]})
+async def test_successor_that_rotates_while_the_trainer_is_away_doubles_no_game(start, a, b):
+    play(b, "s.db", *OLD)
+    await finds(a, *OLD)
+    await lose(b, keeps_files=True)
+    await a.stop(cleanly=True)
+    play(b, "s.db", "continued")
+    await start(b)
+    await trio.sleep(20)
+    played = await rotate(b, 2)
+    await start(a)
+    await finds(a, *OLD, "continued", *played)
+
+
 @on(a=READER, b=PLAIN_PLAYER)
 async def test_overwritten_lines_are_replaced(start, a, b):
     path = play(b, "s.jsonl", *OLD)
