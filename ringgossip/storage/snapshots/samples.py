@@ -14,8 +14,8 @@ Whether a changed row was edited or is another game depends on what the peer has
 
 The *payload* is the columns whose values are long, and differ in all sampled rows.
 
-Every query is an index lookup or has a limit, so the cost does not depend on the size of the database. Without a
-table `games`, the same file continues the database, and so does another that has all sampled rows.
+Every query is an index lookup or has a limit, so the cost does not depend on the size of the database.
+Without a table `games`, the same file continues the database, and so does another that has all sampled rows.
 Without `game_moves`, any large table may hold the data of the games: see `deleted_rows`. Its rows are
 also counted (`row_counts.py`), which finds deletions between the sampled ones.
 """
