@@ -8,7 +8,7 @@ lacks; with none, it is a tombstone. See `docs/internals/replaced-machines.md`.
 All that is derived here depends only on the set of decisions, so every reader comes to the same result.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -20,6 +20,7 @@ from ringgossip.errors import UsageError
 
 DECISION: Final = "succession"  # the metadata key
 _APART: Final = "+"  # No node's name has it.
+_MAX_CACHED: Final = 50_000  # Forty players that rotate daily leave 15,000 decisions a year.
 
 
 class Relation(StrEnum):
@@ -54,6 +55,7 @@ class Decision(NamedTuple):
         return digest(f"remainder of {self.file}")
 
 
+@lru_cache(maxsize=_MAX_CACHED)
 def digest(text: str) -> str:
     """Return a short hash in hex."""
     return hash_bytes(text.encode()).hex()[:DIGITS]
@@ -66,7 +68,7 @@ def decision_in(record: Record) -> Decision | None:
     return _parsed(str(record.metadata.get(DECISION)))
 
 
-@lru_cache(maxsize=4096)
+@lru_cache(maxsize=_MAX_CACHED)
 def _parsed(text: str) -> Decision | None:
     try:
         relation, origin, file, began_at, sequence, heir, heir_began_at, heir_key, attempt = text.split(" ")
@@ -166,6 +168,7 @@ class _Layout(NamedTuple):
     winners: dict[str, tuple[Record, Decision]]  # by `Decision.file`
     folders: dict[str, str]  # by `file_id`
     taken: set[str]  # A path keeps its games, so no other file gets one of these folders.
+    remainders: dict[str, list[Record]]  # those that count, by `Decision.origin`, the latest last
 
 
 class Successions:
@@ -225,6 +228,22 @@ class Successions:
         if file in layout.folders:
             return layout.folders[file]
         return folder_apart(record.origin, file) if record.origin in layout.taken else ""
+
+    def remainders(self, name: str) -> Mapping[str, list[Record]]:
+        """Return the remainders of a name by the node that has played them, the latest last."""
+        layout = self._layout(name)
+        return {} if layout is None else layout.remainders
+
+    def outcomes(self, name: str) -> dict[Record, tuple[bool, str, Record | None]]:
+        """Return for each decision that counts: whether it is void, and its remainder's folder and fate."""
+        if (layout := self._layout(name)) is None:
+            return {}
+        outcomes = {}
+        for record, decision in layout.winners.values():
+            remainder = decision.remainder
+            next_record, _ = layout.winners.get(remainder, (None, None))
+            outcomes[record] = self._is_void(record), layout.folders.get(remainder, ""), next_record
+        return outcomes
 
     def about(self, name: str, file: str) -> tuple[Record, Decision] | None:
         """Return the decision about a file, with its record. None counts if the heir is retired."""
@@ -305,15 +324,16 @@ def is_written_after(record: Record, time: int) -> bool:
 
 def _lay_out(ranked: Iterable[Record]) -> _Layout:
     """Hand the folders down from each file to the next. Of two decisions about a file, the later counts."""
-    layout = _Layout({}, {}, set())
+    layout = _Layout({}, {}, set(), {})
     for record in ranked:
         if decision := decision_in(record):
             layout.winners[decision.file] = record, decision
     folders = layout.folders
     on_return = {}  # for the files that have handed their folders down, unless one is handed back
-    decisions = (decision for _, decision in layout.winners.values())
-    for decision in sorted(decisions, key=lambda decision: (decision.began_at, decision.file)):
+    for record, decision in sorted(layout.winners.values(), key=lambda won: (won[1].began_at, won[1].file)):
         origin = decision.origin
+        if not record.withdrawn:
+            layout.remainders.setdefault(origin, []).append(record)
         first_free = folder_apart(origin, decision.file) if origin in layout.taken else origin
         folder = folders.setdefault(decision.file, first_free)
         layout.taken.add(folder)

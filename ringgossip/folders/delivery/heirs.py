@@ -24,6 +24,7 @@ from ringgossip.protocol.peer.queries import Queries
 # A container is killed, and joins again at once. For this many seconds no member may suspect its old node.
 _DETECTION_SECONDS: Final = 15.0
 _CLOCK_DOUBT: Final = 5000  # milliseconds
+_LATEST_REMAINDERS: Final = 2
 
 
 def has_games(record: Record) -> bool:
@@ -109,6 +110,8 @@ def may_continue(query: Queries, earlier: Record, heir: Record) -> bool:
     """Return whether a file of another artifact may be the heir of `earlier`, once that author is gone."""
     if heir.key == earlier.key or heir.is_jsonl != earlier.is_jsonl or decision_in(heir) is not None:
         return False
+    if heir.attrs.is_rotated and heir.origin != author_of(earlier):
+        return False  # A machine that takes another's place begins with that one's file.
     since = query.successions.heir_since(heir)
     if decision := decision_in(earlier):
         player = query.successions.rotated_by(earlier)
@@ -173,9 +176,12 @@ def needs_decision(query: Queries, earlier: Record, heir: Record, now: float) ->
 
 
 def files_named(query: Queries, name: str) -> list[ArtifactKey]:
-    """Return the artifacts of games with this name, and their remainders."""
+    """Return the artifacts of games with this name, and the latest remainders of each player.
+
+    A player that rotates leaves a remainder every day, so the older ones cannot be compared in pairs. Their
+    heirs are found like those with other names, by marks (`node/succession/overlaps.py`).
+    """
     name = source_name(name)
-    return [
-        *(record.key for record in query.namesakes("games", name)),
-        *query.successions.by_name.get(name, ()),
-    ]
+    remainders = query.successions.remainders(name).values()
+    latest = (record for of_player in remainders for record in of_player[-_LATEST_REMAINDERS:])
+    return [record.key for record in (*query.namesakes("games", name), *latest)]

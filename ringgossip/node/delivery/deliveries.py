@@ -140,9 +140,7 @@ class Deliveries:
                 await inbox.flush()
 
     def _mark(self, key: ArtifactKey) -> None:
-        query = self._engine.core.query
-        remainders = query.successions.by_name.get(key.name, {}).values() if key.kind == "games" else ()
-        ended = [record.key for record in remainders if not record.withdrawn and query.source_state(record)]
+        ended = self._succession.ended_remainders(key)
         for destination in self._destinations.values():
             for changed in (key, *ended):
                 destination.mark(changed)

@@ -7,7 +7,7 @@ The holders of an earlier file take turns, so that usually only one reads it. If
 import heapq
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -109,11 +109,13 @@ class Succession:
         self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
         # For each earlier version: the artifacts whose first, or present rotated, files are not its heirs.
         self._unrelated: dict[Record, dict[tuple[ArtifactKey, bool], _Unrelated]] = {}
+        self._settled: set[Record] = set()  # rotated files that have needed no decision since the last scan
         self._examined: dict[str, int] = {}  # for names of several authors: a hash of what was compared
         self._elsewhere: dict[ArtifactKey, tuple[int, list[Record]]] = {}  # `began_at`, and others' versions
         self._dirty: dict[str, None] = {}  # names
         self._held_back: dict[ArtifactKey, Record] = {}
-        self._followed: dict[str, list[Record]] = {}  # the decisions of each name, as last seen
+        self._followed: dict[str, Mapping[Record, object]] = {}  # the `outcomes` of each name, as last seen
+        self._ends: dict[ArtifactKey, object] = {}  # for the sources of remainders, as last seen
         self._followed_changes = -1
         self._wake = trio.Event()
         engine.events.subscribe(self._hear)
@@ -160,6 +162,19 @@ class Succession:
         is_present = self._pairs.get(pair.earlier) is pair
         return is_present and pair.is_rotation and self._is_open(pair) and self._is_expected(pair)
 
+    def ended_remainders(self, key: ArtifactKey) -> list[ArtifactKey]:
+        """Return the remainders that have ended with a change of their source's artifact."""
+        query = self._query
+        if key.kind != "games" or key.name not in query.successions.by_name:
+            return []
+        newest = query.record(key)
+        ends = newest and (newest.attrs.since, newest.attrs.lifetime, query.unlisted(newest))
+        if self._ends.get(key) == ends:
+            return []  # A growing file changes every second.
+        self._ends[key] = ends
+        remainders = query.successions.remainders(key.name).get(key.origin, ())
+        return [record.key for record in remainders if query.source_state(record)]
+
     def has_pair(self, key: ArtifactKey) -> bool:
         """Return whether an artifact's file is an heir that awaits a decision."""
         return any(pair.heir.key == key for pair in self._pairs_of(key))
@@ -202,7 +217,7 @@ class Succession:
         for pair in self._pairs.values():
             if self._is_open(pair) and not self._is_expected(pair) and self._is_for(me, pair):
                 earlier = f"{pair.earlier.key.text}@{pair.earlier.sequence}"
-                why = pair.failure or "no node that holds both may publish games of that name"
+                why = pair.failure or "no node that may publish games of that name holds both"
                 text = f"games of {earlier} may be missing or count twice beside {pair.heir.key.text}: {why}"
                 return [
                     problem("games_continued", text, "correct that on one holder, which then sorts them out")
@@ -222,8 +237,15 @@ class Succession:
         changed = (record for record in self._changed() if record.key == key)
         _, elsewhere = self._elsewhere.get(key, (0, []))
         versions = dict.fromkeys((*self._query.claimed_versions(key), *changed, *elsewhere))
-        pairs = left_behind(versions).items() if len(versions) > 1 else ()
-        return [pair for pair in pairs if needs_decision(self._query, *pair, trio.current_time())]
+        pairs = []
+        for earlier, heir in left_behind(versions).items() if len(versions) > 1 else ():
+            if earlier in self._settled:
+                continue
+            if needs_decision(self._query, earlier, heir, trio.current_time()):
+                pairs.append((earlier, heir))
+            elif heir.attrs.is_rotated:
+                self._settled.add(earlier)
+        return pairs
 
     def _held_named(self, name: str) -> list[Record]:
         changed = {record.key: record for record in self._changed()}
@@ -304,7 +326,8 @@ class Succession:
         times = sorted(record.attrs.published_at for record in held)
         played = [record for record in held if decision_in(record) is None]  # No remainder is an heir.
         played += list(filter(None, map(self._before_rotations, played)))
-        for earlier in held:
+        by_marks = (earlier for earlier in self._renamed if source_name(earlier.name) == name)
+        for earlier in dict.fromkeys((*held, *filter(self._query.holds, by_marks))):
             if (other := await self._heir_among(earlier, played, times)) is not None:
                 found[earlier] = other, True
             await trio.lowlevel.checkpoint()
@@ -403,9 +426,11 @@ class Succession:
         held.sort(key=lambda record: record.attrs.published_at)
         stores = {record.origin: record.store for record in held}  # each node's latest data folder
         gone = {node for node in stores if is_gone(query, node)}
-        self._dirty |= {
-            record.name: None for record in query.predecessors() if self._same_key_pairs(record.key)
-        }
+        self._settled.clear()
+        for key in dict.fromkeys(record.key for record in query.predecessors()):
+            if self._same_key_pairs(key):
+                self._dirty[key.name] = None
+            await trio.lowlevel.checkpoint()
         # A snapshot has the id of its data folder. Any file from before its restore may be lost.
         restored = sorted((record.attrs.began_at, record.origin) for record in held if follows_loss(record))
         restored_at = {node: time for time, node in restored}
@@ -460,10 +485,13 @@ class Succession:
         found = {}
         for earlier in orphans if by_mark else ():
             alike = (heir for mark in await self._samples.marks(earlier) for heir in by_mark.get(mark, ()))
-            others = [heir for heir in dict.fromkeys(alike) if heir.name != source_name(earlier.name)]
+            others = [heir for heir in dict.fromkeys(alike) if not self._are_paired_by_name(earlier, heir)]
             if keys := [heir.key for heir in others if may_continue(query, earlier, heir)]:
                 found[earlier] = keys
         return found
+
+    def _are_paired_by_name(self, earlier: Record, heir: Record) -> bool:
+        return heir.name == source_name(earlier.name) and earlier.key in files_named(self._query, heir.name)
 
     # --- deciding ---------------------------------------------------------------------------------
 
@@ -544,13 +572,15 @@ class Succession:
         if successions.changes == self._followed_changes:
             return
         self._followed_changes = successions.changes
-        for name, records in list(successions.by_name.items()):
-            counting = [record for record in records.values() if not successions.is_outranked(record)]
-            if self._followed.get(name) == (state := [*records.values(), *counting]):
+        for name in list(successions.by_name):
+            before, now = self._followed.get(name, {}), successions.outcomes(name)
+            self._followed[name] = now
+            changed = [record for record in before | now if before.get(record) != now.get(record)]
+            if not changed:
                 continue
-            self._followed[name] = state
-            heirs = (successions.heir_of(decision) for decision in filter(None, map(decision_in, counting)))
-            for key in (*files_named(self._query, name), *(heir.key for heir in heirs if heir is not None)):
+            heirs = (successions.heir_of(decision) for decision in filter(None, map(decision_in, changed)))
+            affected = (*self._query.namesakes("games", name), *changed, *filter(None, heirs))
+            for key in dict.fromkeys(record.key for record in affected):
                 self._mark(key)
 
     def _end_outranked(self) -> None:
