@@ -282,6 +282,8 @@ class Succession:
     def _candidates_with(self, record: Record) -> Iterator[tuple[Record, Record]]:
         """Yield the pairs of one name that a version may be part of, the earlier file first."""
         yield from self._same_key_pairs(record.key)
+        if record.key not in files_named(self._query, record.name):
+            return
         for other in self._held_named(record.name):
             for pair in (other, record), (record, other):
                 if other.root != record.root and self._may_be_heir(*pair):
