@@ -54,7 +54,8 @@ def working_token(data: Path) -> "Token":
 
 
 def _state_of(grant: "Grant", data: Path) -> tuple[bool, int]:
-    """Return whether a token is revoked, and its end, according to the peer in `data` or to its index."""
+    """Return whether a token is revoked, and its end, according to the peer in `data` or to its files."""
+    from ringgossip.identity.revocations import revoked_names
     from ringgossip.node.joining import PeerRuns, stored_orders
 
     deadline = time.monotonic() + _START_TIMEOUT
@@ -67,7 +68,9 @@ def _state_of(grant: "Grant", data: Path) -> tuple[bool, int]:
             pass
         try:
             orders = stored_orders(data, may_be_unknown=False)
-            return orders.is_revoked(grant.token), orders.end_of(grant)
+            # A machine that was restored from the backup of its keys has no index yet.
+            is_revoked = orders.is_revoked(grant.token) or grant.token in revoked_names(data / AUTHORITY)
+            return is_revoked, orders.end_of(grant)
         except PeerRuns:
             if time.monotonic() > deadline:
                 raise OperationFailed(

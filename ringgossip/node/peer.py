@@ -109,6 +109,7 @@ class Peer:
         self.reachability = membership.reachability
         self.gone_nodes = membership.gone_nodes
         self.retire = membership.retire
+        self.sync_revocations = membership.sync_revocations
         self.extend = membership.extend
         self.token_state = membership.token_state
         self.new_gossip_key = membership.new_gossip_key

@@ -2,7 +2,7 @@
 
 These are `join.token`, which `start` writes, and each `join.NAME.token` that `token` or the user adds. The
 authority in the same folder signs their extensions, and the renewal list that lets their nodes go on if this
-machine is lost.
+machine is lost. Each check begins with the revocations that are stored there (`identity/revocations.py`).
 """
 
 import time
@@ -21,6 +21,7 @@ from ringgossip.identity.authority import AUTHORITY_KEY, DAY, extend_token, list
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.identity.renewals import MAX_RENEWED_TOKENS
+from ringgossip.identity.revocations import REVOCATIONS
 from ringgossip.identity.tokens import EXTENDED_VALIDITY, Token, read_token, token_text
 from ringgossip.node.own_address import own_addresses, routed_addresses
 from ringgossip.node.peer import Peer
@@ -49,12 +50,16 @@ class TokenKeeper:
         """Bring the tokens up to date, and log each failure once."""
         if self._ours.grant is not None:  # A token node may store the token that it joined with here.
             return
+        with self._warning_about(self._authority / REVOCATIONS):
+            self._peer.sync_revocations()
         tokens: dict[Path, Token] = {}
         for file in (*self._peer.data.glob(JOIN_TOKEN), *sorted(self._peer.data.glob("join.*.token"))):
             with self._warning_about(file):
                 if (token := self._read(file)) is not None:
                     tokens[file] = token
-                    self._update_seeds(file, token)
+                    if address := self._update_seeds(file, token):
+                        advice = "copy it again to the machines that cannot find this one"
+                        log.warning("%s has the new address %s: %s", file, address, advice)
         with self._warning_about(self._authority):
             if (self._authority / AUTHORITY_KEY).exists():
                 self._renew(tokens)
@@ -78,6 +83,7 @@ class TokenKeeper:
         if not self._peer.orders().is_revoked(name):
             return token
         if file.name == JOIN_TOKEN:
+            self._update_seeds(file, token)  # Its replacement gets these seeds.
             raise UsageError(f"{name} was revoked: `ringgossip token` replaces it")
         if not self._is_copy(file, token):
             raise UsageError(f"{name} was revoked: {remedy}")
@@ -115,11 +121,12 @@ class TokenKeeper:
         self._listed = list_renewals(self._authority, peer.name, ends, wall)
         peer.renew(self._listed)
 
-    def _update_seeds(self, file: Path, token: Token) -> None:
+    def _update_seeds(self, file: Path, token: Token) -> str | None:
+        """Add this peer's addresses to the token in a file; return one that is new, if any."""
         peer = self._peer
         is_offline = not (peer.config.advertise or routed_addresses(peer.address))
         if is_offline and any(seed.endswith(f":{peer.address.port}") for seed in token.seeds):
-            return  # The network is not up yet, and the loopback address would help no other machine.
+            return None  # The network is not up yet, and the loopback address would help no other machine.
         addresses = tuple(map(str, peer.config.advertise or own_addresses(peer.address)))
         new = [address for address in addresses if address not in token.seeds]
         if new and not self._is_copy(file, token):
@@ -128,5 +135,5 @@ class TokenKeeper:
             kept = () if peer.config.advertise and file.name == JOIN_TOKEN else token.seeds[:_MAX_KEPT_SEEDS]
             token = replace(token, seeds=tuple(dict.fromkeys(kept + addresses)))
             write_atomic(file, f"{token.text()}\n".encode(), PRIVATE)
-            advice = "copy it again to the machines that cannot find this one"
-            log.warning("%s has the new address %s: %s", file, new[0], advice)
+            return new[0]
+        return None

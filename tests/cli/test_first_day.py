@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
 from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.files import pem_of
 from ringgossip.identity.tokens import Token, join, make_token, read_token
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.service.attachments import Attachments
@@ -164,6 +166,68 @@ async def test_revoked_token_is_withheld_if_the_authority_is_elsewhere(capsys: C
     Path("a/authority").rename("laptop")
     assert main(["token", "-o", "next.token"]) == 1
     assert "revoked" in capsys.readouterr().err and not Path("next.token").exists()
+
+
+def restore_keys() -> PeerConfig:
+    """Replace the data folder by what the guide's backup has of it."""
+    Path("a").rename("lost")
+    for folder in ("authority", "credentials"):
+        shutil.copytree(Path("lost", folder), Path("a", folder))
+    shutil.copy("lost/join.token", "a")
+    return load_config(None)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_restored_machine_replaces_a_token_that_was_revoked_before_the_backup(is_running: bool) -> None:
+    config, old = first_node(), first_token()
+    async with open_peer(config) as peer:
+        peer.retire(retire(Path("a/authority"), old.grant.token)[0])
+        shutil.copytree("a/authority", "at-once")
+    shutil.rmtree("a/authority")
+    Path("at-once").rename("a/authority")
+    config = restore_keys()
+    async with AsyncExitStack() as stack:
+        peer = await stack.enter_async_context(open_peer(config)) if is_running else None
+        assert await trio.to_thread.run_sync(main, ["token", "-o", "next.token"]) == 0
+        new = read_token(Path("next.token").read_text())
+        assert new.grant != old.grant
+        assert peer is None or str(peer.address) in new.seeds
+
+
+@pytest.mark.trio
+async def test_revocation_that_only_the_index_has_gets_into_the_next_backup() -> None:
+    config, old = first_node(), first_token()
+    order = retire(Path("a/authority"), old.grant.token)[0]
+    Path("a/authority").rename("laptop")
+    async with open_peer(config) as peer:
+        peer.retire(order)
+    Path("laptop").rename("a/authority")
+    async with open_peer(config):
+        pass
+    async with open_peer(restore_keys()) as peer:
+        assert peer.orders().is_revoked(old.grant.token)
+
+
+@pytest.mark.trio
+async def test_damaged_and_foreign_revocations_do_not_hide_the_others() -> None:
+    config, old = first_node(), first_token()
+    create_cluster(Path("other"), "ours")
+    enroll(Path("other"), "first")
+    foreign = pem_of(retire(Path("other"), "first")[0])
+    ours = pem_of(retire(Path("a/authority"), old.grant.token)[0])
+    Path("a/authority/revocations.pem").write_bytes(foreign[:99] + b"\xff\n" + pem_of(b"?") + foreign + ours)
+    async with open_peer(config) as peer:
+        assert peer.orders().is_revoked(old.grant.token)
+        assert not peer.orders().is_revoked("first")
+
+
+@pytest.mark.trio
+async def test_order_that_no_peer_was_given_is_not_applied() -> None:
+    config, old = first_node(), first_token()
+    assert main(["revoke", "@a/join.token", "-o", "-"]) == 0
+    async with open_peer(config) as peer:
+        assert not peer.orders().is_revoked(old.grant.token)
 
 
 @pytest.mark.trio

@@ -1,11 +1,18 @@
 """The verbs about the other members: their state, their reports, and the authority's orders."""
 
+from contextlib import suppress
 from typing import Any
 
 import trio
 
 from ringgossip._base.clock import wall_time
+from ringgossip._base.locations import AUTHORITY
+from ringgossip._base.log import log
+from ringgossip._base.paths import exists
+from ringgossip.errors import CredentialsError, UsageError
+from ringgossip.identity.authority import AUTHORITY_KEY
 from ringgossip.identity.extension import claimed_by
+from ringgossip.identity.revocations import read_revocations, write_revocations
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.results import overview_to_json, reach_to_json
@@ -93,7 +100,28 @@ class MembershipVerbs:
         self._engine.require_open()
         taken, effects = self._engine.core.order(order, trio.current_time())
         self._engine.perform(effects)
+        try:
+            self.sync_revocations()  # The user may back up the keys with the next command.
+        except (CredentialsError, OSError) as error:
+            log.warning("%s", error)  # The order is in force, and `TokenKeeper` tries again.
         return Retired(taken.name, taken.generation)
+
+    def sync_revocations(self) -> None:
+        """If the authority is in our data folder, apply the revocations that it has, and add ours to them.
+
+        A backup of the keys has no index. Without these, the restored peer would admit revoked machines
+        until it met a member. Raises `CredentialsError` or `OSError`.
+        """
+        engine, authority = self._engine, self._engine.store.data / AUTHORITY
+        if not exists(authority / AUTHORITY_KEY):
+            return
+        stored = set(read_revocations(authority))
+        in_force = {order.der for order in engine.core.query.retirement_orders()}
+        for order in sorted(stored - in_force):
+            with suppress(UsageError):  # The backup may have been unpacked over another cluster's authority.
+                engine.perform(engine.core.order(order, trio.current_time())[1])
+        if not in_force <= stored:
+            write_revocations(authority, sorted(stored | in_force))
 
     def extend(self, order: bytes) -> Extended:
         """Submit the cluster authority's signed order to extend a join token."""

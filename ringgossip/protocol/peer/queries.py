@@ -16,6 +16,7 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import epoch_start
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
 from ringgossip.identity.renewals import Renewals
 from ringgossip.problems import Problem
@@ -376,6 +377,10 @@ class Queries(MemberQueries):
             if certificate.grant and certificate.grant.token == token:
                 return self._m.extensions.extended(certificate).not_after
         return 0
+
+    def retirement_orders(self) -> list[NodeCertificate]:
+        """Return the authority's orders that retire a node or revoke a token."""
+        return [certificate for certificate in self._m.catalog.certificates() if certificate.retires]
 
     def renewals(self) -> Renewals | None:
         """Return the authority's latest list of renewed tokens, if there is one."""
