@@ -4,6 +4,7 @@ It offers the verbs that `api/verbs.py` declares and documents; `node/verbs/` im
 from the trio thread.
 """
 
+from collections.abc import Callable
 from pathlib import Path
 
 import trio
@@ -51,6 +52,7 @@ class Peer:
         self._engine = engine
         self._deliveries = deliveries
         self.contents = Contents(engine)
+        self.before_leaving: Callable[[], None] = lambda: None  # called while the links are still open
 
         self.monitor = monitor = Monitor(engine, shares, deliveries, collector)
         for found in shares.not_permitted():
@@ -192,10 +194,16 @@ class Peer:
         """Leave the cluster and stop: within 2 seconds if `graceful`, otherwise immediately."""
         if self._engine.closed:
             return
-        self._engine.closed = True
         engine = self._engine
+        is_leaving = graceful and engine.stop_reason is None
+        if is_leaving:
+            try:
+                self.before_leaving()
+            except Exception as error:
+                self.note_fault("leaving", error)
+        engine.closed = True
         with trio.CancelScope(shield=True):
-            if graceful and engine.stop_reason is None:
+            if is_leaving:
                 engine.perform(engine.core.leave(trio.current_time()))
                 with trio.move_on_after(_LEAVE_SECONDS):
                     await trio.sleep(_DATAGRAM_FLUSH)

@@ -157,6 +157,17 @@ async def test_membership_that_was_ended_does_not_outlive_the_first_machine(
         assert await is_refused(t, cluster.folder / "b/credentials")
 
 
+async def test_token_that_is_deleted_just_before_a_stop_is_given_up(cluster: Cluster) -> None:
+    token = cluster.token()
+    async with cluster.open("a") as a, cluster.open("t", token, a) as t:
+        await meet(a, t)
+        assert token.grant.token in t.renewals().ends
+        token_copy(a.data, token.grant.token).unlink()
+        await a.close()
+        assert token.grant.token not in a.renewals().ends
+        await until_async(lambda: t.renewals() == a.renewals())
+
+
 @pytest.mark.parametrize("other", ["older and valid", "newer and ended"])
 async def test_member_keeps_its_credentials_when_started_with_another_token(
     cluster: Cluster, other: str
