@@ -13,6 +13,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     renewal list             "", "", the list in hex                   renewals        1
     lease of a token node    "", "", its id in hex                     lease           its end, Unix seconds
     last sweep of leases     "", "", ""                                leases_swept    Unix seconds
+    last sight of a member   "", "", ""                                member_seen     Unix seconds
     remembered member        `MemberRow.kind`, id in hex, addresses    member          day last seen
     pending offer            the artifact                              for NODE        sequence * 8 + priority
     removed version          the artifact                              had SEQUENCE    the reason
@@ -46,6 +47,7 @@ _EXTENSION = "extension"
 _RENEWALS = "renewals"
 _LEASE = "lease"
 _LEASES_SWEPT = "leases_swept"
+_MEMBER_SEEN = "member_seen"
 _MEMBER = "member"
 _OFFER = "for "
 _PRIORITIES = 8
@@ -170,6 +172,16 @@ def leases_swept_at(rows: FlagRows) -> int:
 def store_leases_swept_at(wall: int) -> PersistFlag:
     """Persist the Unix time at which this node checked its leases."""
     return PersistFlag(_THIS_NODE, _LEASES_SWEPT, wall)
+
+
+def member_seen_at(rows: FlagRows) -> int:
+    """Return the Unix time at which this node last saw another member. It is stored only beside leases."""
+    return _numbers(rows, _MEMBER_SEEN).get(_THIS_NODE, 0)
+
+
+def store_member_seen_at(wall: int) -> PersistFlag:
+    """Persist the Unix time at which this node saw another member."""
+    return PersistFlag(_THIS_NODE, _MEMBER_SEEN, wall)
 
 
 class MemberRow(NamedTuple):

@@ -9,8 +9,9 @@ whichever is later.** While the key's peer runs, it keeps the token valid, and l
   holder of an ended token can sign new certificates with any date, but no peer has seen them.
 - Neighbours report their leases to each other, so a peer that was off accepts the nodes that joined
   meanwhile. They send the time that is left, so their clocks need not agree.
-- A peer that was off saw nobody. The nodes that it saw on its last day get one more day to return, so a
-  cluster survives being switched off for longer than a lease.
+- A peer that was off saw nobody. If leases ran out meanwhile, it gives one more day to the nodes that it saw
+  on its last day with any member. So a cluster survives being switched off for longer than a lease. A node
+  that went earlier gets none, because it was absent from a cluster that kept running.
 
 A member can report a false lease, but only for a renewed token, which a running authority would extend
 anyway. Revocations are checked apart from all dates. Records do not depend on leases.
@@ -54,6 +55,7 @@ class Leases:
         self._certificate_of = certificate_of
         self._ends = flag_rows.leases(flags)
         self._swept_at = flag_rows.leases_swept_at(flags)  # We were running then, and not an hour later.
+        self._member_seen_at = flag_rows.member_seen_at(flags) or self._swept_at
         self._offset: float | None = None  # wall clock minus monotonic clock; None before the first reading
 
     # --- the rule ---------------------------------------------------------------------------------
@@ -109,6 +111,9 @@ class Leases:
                 continue
             if not expired(self.extended(certificate), wall):
                 out += self._prolong(node, wall + LEASE, wall)
+        if self._ends and not 0 <= wall - self._member_seen_at < _STEP:
+            self._member_seen_at = wall
+            out.append(flag_rows.store_member_seen_at(wall))
         return out
 
     def report_received(self, report: Iterable[tuple[bytes, int]], now: float) -> Out:
@@ -150,10 +155,13 @@ class Leases:
     def _sweep(self, wall: int) -> Out:
         """Adjust the leases to a pause or a step of the clock, and delete those that no longer count."""
         out: Out = []
+        last_contact = min(self._member_seen_at, self._swept_at)  # The clock may have been set back.
         for peer, old_end in list(self._ends.items()):
-            end = min(old_end, wall + LEASE)  # The clock may have been set back.
-            was_seen_on_last_day = old_end - LEASE >= self._swept_at - _DAY
-            if was_seen_on_last_day:
+            end = min(old_end, wall + LEASE)
+            was_seen_last = old_end - LEASE >= last_contact - _DAY
+            # We ran during its last day, or that was a day of grace, which a restart must not repeat.
+            has_had_last_day = old_end <= self._swept_at + GRACE
+            if was_seen_last and not has_had_last_day:
                 end = max(end, wall + GRACE)
             certificate = self._certificate_of(peer)
             if end < wall or certificate is None or not self.is_renewed(certificate):

@@ -112,6 +112,33 @@ def test_cluster_that_was_off_for_months_gets_one_day_to_meet_again() -> None:
     assert [peer.accepts(node) for node in (ME, OLD, OTHER)] == [True, True, False]
 
 
+def test_machine_that_was_switched_off_last_gets_that_day_too() -> None:
+    peer = Observer()
+    peer.run(5, OLD, OTHER)
+    peer.run(10, OLD)
+    peer.run(12)
+    peer.run(50)
+    assert [peer.accepts(node) for node in (ME, OLD, OTHER)] == [True, True, False]
+
+
+def test_peer_that_has_kept_running_alone_gives_no_such_day() -> None:
+    peer = Observer()
+    peer.run(10, OLD)
+    for hour in range(38 * 24, 40 * 24 + 3):
+        peer.run(hour / 24)
+    assert not peer.accepts(OLD)
+
+
+def test_enrolled_peer_that_saw_others_later_gives_no_such_day() -> None:
+    enrolled = [AUTHORITY.enroll(name).certificate for name in ("me", "lasting")]
+    peer = Observer(*enrolled)
+    peer.known[ME.peer_id] = enrolled[0]
+    peer.run(10, OLD)
+    peer.run(12, enrolled[1])
+    peer.run(50)
+    assert not peer.accepts(OLD)
+
+
 def test_restarts_do_not_repeat_that_day() -> None:
     peer = Observer()
     peer.run(0, OLD)
