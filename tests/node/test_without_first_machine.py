@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip._base.locations import token_copy
+from ringgossip._base.text import utc_text
 from ringgossip.config import load_config
 from ringgossip.errors import CredentialsError
 from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
@@ -133,6 +134,19 @@ async def test_long_absent_machine_is_refused_until_the_key_returns(cluster: Clu
         assert await is_refused(t, cluster.folder / "c/credentials")
         async with cluster.open("a", seed=t) as a, cluster.open("c", seed=a) as c:
             await meet(a, t, c)
+
+
+async def test_status_of_a_long_absent_machine_says_that_it_is_refused(cluster: Cluster) -> None:
+    token = cluster.token()
+    await cluster.form(token)
+    await cluster.meet_on(20)
+    cluster.skip_to(60)
+    async with cluster.open("b") as b:
+        texts = {problem["code"]: problem["text"] for problem in b.health_check().problems}
+        assert b.health_check().status == "degraded"
+    assert texts["token_ends"].startswith(f"{token.grant.token} ended at {utc_text(token.grant.not_after)}")
+    assert "kept running refuse it since" in texts["token_ends"]
+    assert "Members go on" not in texts["authority_absent"]
 
 
 @pytest.mark.parametrize("end", ["chosen lifetime", "no longer extended", "revoked"])

@@ -21,6 +21,8 @@ def membership_problems(core: PeerCore, wall: float, now: float) -> list[Problem
         affected = died > wall or (wall > end and died > end - _CLOCK_SKEW)
         if certificate.grant is None or not affected:
             continue
+        if end == core.query.lease_of(certificate.peer_id):
+            continue  # This is not the token's end. `Leases.problems` warns a node whose lease runs out.
         # A token that was made for a week or less would warn from its first minute.
         is_short = end - (certificate.grant.not_before + EARLIER) <= _WARN_AHEAD
         if -TOKEN_WARNING <= end - wall <= (TOKEN_WARNING if is_short else _WARN_AHEAD):

@@ -24,7 +24,7 @@ from typing import Final
 from ringgossip._base.text import utc_text
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate, expired
-from ringgossip.problems import NOTE, Problem, problem
+from ringgossip.problems import NOTE, WARNING, Problem, problem
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import LINK, Out, PersistFlag, Send
 from ringgossip.protocol.membership.member_states import LENIENT
@@ -35,6 +35,7 @@ _DAY: Final = 86_400
 LEASE: Final = 30 * _DAY
 GRACE: Final = _DAY  # for the nodes that we saw last, after we were off
 _STEP: Final = 3600  # A lease is rewritten when it gains this many seconds. Reports are this far apart.
+_WARN_AHEAD: Final = 7 * _DAY  # of the end of our own lease
 _MISSED_RENEWAL: Final = _DAY + _STEP  # The key's peer signs a list every day.
 
 
@@ -179,11 +180,46 @@ class Leases:
     # --- status -----------------------------------------------------------------------------------
 
     def problems(self, alive: Sequence[PeerId], is_down: Callable[[str], bool], now: float) -> list[Problem]:
-        """Return what cannot be done without the key, if its peer is silent and members rely on leases."""
-        renewals = self._extensions.renewals
-        if renewals is None or self._offset is None:
+        """Return the problems of a node whose cluster relies on leases."""
+        if self._offset is None:
             return []
         wall = now + self._offset
+        return [*self._own_lease_ends(wall), *self._authority_absent(alive, is_down, wall)]
+
+    def _own_lease_ends(self, wall: float) -> list[Problem]:
+        """Return the problem of a node that only its lease keeps a member, and that reaches no other."""
+        ours = self._certificate_of(self._me)
+        if ours is None or ours.grant is None:
+            return []
+        token_end, end = self._extensions.extended(ours).not_after, self.extended(ours).not_after
+        if end == token_end or not 0 <= end - wall <= _WARN_AHEAD:
+            return []
+        tense = "ended" if wall > token_end else "ends"
+        refused_at = min(end, self._member_seen_at + LEASE)  # Only we count our day of grace.
+        if wall > refused_at:
+            fate = (
+                f"Members that kept running refuse it since {utc_text(refused_at)}; "
+                f"if all were off, they have until {utc_text(end)} to meet"
+            )
+        else:
+            fate = f"Members refuse it from {utc_text(refused_at)}"
+        found = problem(
+            "token_ends",
+            f"{ours.grant.token} {tense} at {utc_text(token_end)}, and this machine last saw a member at "
+            f"{utc_text(self._member_seen_at)}. {fate}",
+            "start the other machines, or the one with the cluster's key; "
+            "see `ringgossip help back-up-keys-and-recover`",
+            about=ours.grant.token,
+        )
+        return [found._replace(severity=WARNING) if end - wall > GRACE else found]
+
+    def _authority_absent(
+        self, alive: Sequence[PeerId], is_down: Callable[[str], bool], wall: float
+    ) -> list[Problem]:
+        """Return what cannot be done without the key, if its peer is silent and members rely on leases."""
+        renewals = self._extensions.renewals
+        if renewals is None:
+            return []
         has_missed_renewal = wall > renewals.signed_at + _MISSED_RENEWAL
         if not has_missed_renewal and not is_down(renewals.node):
             return []
@@ -194,9 +230,11 @@ class Leases:
         if not ends:
             return []
         when = "are refused" if wall > min(ends) else f"are refused from {utc_text(min(ends))}"
+        # A node that is alone cannot know whether the others go on, and they may refuse it.
+        opening = "Members go on, but without" if len(alive) > 1 else "Without"
         found = problem(
             "authority_absent",
-            f"the cluster's key, last used on {renewals.node}, is not heard from. Members go on, but without "
+            f"the cluster's key, last used on {renewals.node}, is not heard from. {opening} "
             "it you cannot make, extend or revoke a token, or enroll, retire or revoke a machine. Machines "
             f"that are new, or absent for {LEASE // _DAY} days, {when}",
             f"start {renewals.node}, or see `ringgossip help back-up-keys-and-recover`",

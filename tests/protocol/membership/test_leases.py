@@ -239,6 +239,16 @@ def test_false_reports_are_bounded_and_swept(monkeypatch) -> None:
     assert sum(bool(end) for (_, flag), end in peer.rows.items() if flag == "lease") == 2
 
 
+@pytest.mark.parametrize(("day", "severities"), [(20, []), (35, ["warning"]), (39.5, ["error"])])
+def test_machine_that_runs_alone_is_warned_before_its_lease_ends(day: float, severities: list[str]) -> None:
+    peer = Observer()
+    peer.run(10, OLD)
+    peer.run(day - 0.1)
+    peer.run(day)
+    problems = peer.leases.problems([ME.peer_id], lambda name: True, 0.0)
+    assert [found.severity for found in problems if found.code == "token_ends"] == severities
+
+
 # --- a cluster --------------------------------------------------------------------------------
 
 FIRST, TRAINER, PLAYER, LATE = range(4)
