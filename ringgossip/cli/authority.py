@@ -303,6 +303,11 @@ def token_command(
         subject = [name] if folder is None else [str(authority), name]
         if is_in_data:
             note("The peer on that folder extends it for as long as the file stays there.")
+        elif peer_extends and not os.path.lexists(authority.parent / "index.db"):
+            note(
+                "No peer has run beside this authority. Until one extends the token, machines can join "
+                "for 30 days, and those that have joined stay members."
+            )
         elif peer_extends:
             note("The peer on this machine extends it every day.")
         else:

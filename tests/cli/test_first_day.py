@@ -130,6 +130,13 @@ async def test_copy_of_a_token_is_deleted_once_it_is_revoked() -> None:
     assert not token_copy(config.data, name).exists()
 
 
+def test_default_token_from_a_machine_without_a_peer_promises_no_extension(capsys: Captured) -> None:
+    create_cluster(Path("authority"), "ours")
+    assert main(["token", "--data", ".", "--seeds", "127.0.0.1:1", "-o", "new.token"]) == 0
+    assert read_token(Path("new.token").read_text()).grant.is_renewed
+    assert "No peer has run" in capsys.readouterr().err
+
+
 def first_token() -> Token:
     token = make_token(Path("a/authority"), "own-*", validity=None, seeds=("127.0.0.1:1",), reads=("models",))
     Path("a/join.token").write_text(token.text())

@@ -218,25 +218,30 @@ class Leases:
     ) -> list[Problem]:
         """Return what cannot be done without the key, if its peer is silent and members rely on leases."""
         renewals = self._extensions.renewals
-        if renewals is None:
+        is_list_fresh = renewals is not None and wall <= renewals.signed_at + _MISSED_RENEWAL
+        if renewals is not None and is_list_fresh and not is_down(renewals.node):
             return []
-        has_missed_renewal = wall > renewals.signed_at + _MISSED_RENEWAL
-        if not has_missed_renewal and not is_down(renewals.node):
+        members = list(filter(self.is_renewed, filter(None, map(self._certificate_of, alive))))
+        if not members:
             return []
-        certificates = filter(None, map(self._certificate_of, alive))
-        ends = [
-            self._extensions.extended(member).not_after for member in certificates if self.is_renewed(member)
-        ]
-        if not ends:
-            return []
+        if renewals is None:  # The key is on a laptop, and has only made these tokens.
+            used_at = max(member.grant.not_before for member in members if member.grant) + LENIENT
+            key, first_step = "the cluster's key", "start the machine that has it"
+        else:
+            used_at = renewals.signed_at
+            key, first_step = f"the cluster's key, last used on {renewals.node},", f"start {renewals.node}"
+        has_missed_renewal = wall > used_at + _MISSED_RENEWAL
+        if renewals is None and not has_missed_renewal:
+            return []  # The first list may be on its way.
+        ends = [self._extensions.extended(member).not_after for member in members]
         when = "are refused" if wall > min(ends) else f"are refused from {utc_text(min(ends))}"
         # A node that is alone cannot know whether the others go on, and they may refuse it.
         opening = "Members go on, but without" if len(alive) > 1 else "Without"
         found = problem(
             "authority_absent",
-            f"the cluster's key, last used on {renewals.node}, is not heard from. {opening} "
+            f"{key} is not heard from. {opening} "
             "it you cannot make, extend or revoke a token, or enroll, retire or revoke a machine. Machines "
             f"that are new, or absent for {LEASE // _DAY} days, {when}",
-            f"start {renewals.node}, or see `ringgossip help back-up-keys-and-recover`",
+            f"{first_step}, or see `ringgossip help back-up-keys-and-recover`",
         )
         return [found if has_missed_renewal else found._replace(severity=NOTE)]

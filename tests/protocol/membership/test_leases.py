@@ -249,6 +249,15 @@ def test_machine_that_runs_alone_is_warned_before_its_lease_ends(day: float, sev
     assert [found.severity for found in problems if found.code == "token_ends"] == severities
 
 
+@pytest.mark.parametrize(("day", "codes"), [(0.5, []), (1.1, ["authority_absent"])])
+def test_key_that_never_signed_a_list_is_absent_a_day_after_it_made_the_token(day: float, codes) -> None:
+    node = token_node("marked", is_renewed=True, not_before=at(0) - LENIENT)
+    peer = Observer(node, listed=False)
+    peer.run(day, node)
+    problems = peer.leases.problems([ME.peer_id, node.peer_id], lambda name: True, 0.0)
+    assert [found.code for found in problems] == codes
+
+
 # --- a cluster --------------------------------------------------------------------------------
 
 FIRST, TRAINER, PLAYER, LATE = range(4)
