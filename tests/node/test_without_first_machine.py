@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip._base.locations import token_copy
+from ringgossip._base.text import utc_text
 from ringgossip.config import load_config
 from ringgossip.errors import CredentialsError
 from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
@@ -135,6 +136,19 @@ async def test_long_absent_machine_is_refused_until_the_key_returns(cluster: Clu
             await meet(a, t, c)
 
 
+async def test_status_of_a_long_absent_machine_says_that_it_is_refused(cluster: Cluster) -> None:
+    token = cluster.token()
+    await cluster.form(token)
+    await cluster.meet_on(20)
+    cluster.skip_to(60)
+    async with cluster.open("b") as b:
+        texts = {problem["code"]: problem["text"] for problem in b.health_check().problems}
+        assert b.health_check().status == "degraded"
+    assert texts["token_ends"].startswith(f"{token.grant.token} ended at {utc_text(token.grant.not_after)}")
+    assert "kept running refuse it since" in texts["token_ends"]
+    assert "Members go on" not in texts["authority_absent"]
+
+
 @pytest.mark.parametrize("end", ["chosen lifetime", "no longer extended", "revoked"])
 async def test_membership_that_was_ended_does_not_outlive_the_first_machine(
     cluster: Cluster, end: str
@@ -155,6 +169,17 @@ async def test_membership_that_was_ended_does_not_outlive_the_first_machine(
     cluster.skip_to(31)
     async with cluster.open("t") as t:
         assert await is_refused(t, cluster.folder / "b/credentials")
+
+
+async def test_token_that_is_deleted_just_before_a_stop_is_given_up(cluster: Cluster) -> None:
+    token = cluster.token()
+    async with cluster.open("a") as a, cluster.open("t", token, a) as t:
+        await meet(a, t)
+        assert token.grant.token in t.renewals().ends
+        token_copy(a.data, token.grant.token).unlink()
+        await a.close()
+        assert token.grant.token not in a.renewals().ends
+        await until_async(lambda: t.renewals() == a.renewals())
 
 
 @pytest.mark.parametrize("other", ["older and valid", "newer and ended"])

@@ -112,6 +112,33 @@ def test_cluster_that_was_off_for_months_gets_one_day_to_meet_again() -> None:
     assert [peer.accepts(node) for node in (ME, OLD, OTHER)] == [True, True, False]
 
 
+def test_machine_that_was_switched_off_last_gets_that_day_too() -> None:
+    peer = Observer()
+    peer.run(5, OLD, OTHER)
+    peer.run(10, OLD)
+    peer.run(12)
+    peer.run(50)
+    assert [peer.accepts(node) for node in (ME, OLD, OTHER)] == [True, True, False]
+
+
+def test_peer_that_has_kept_running_alone_gives_no_such_day() -> None:
+    peer = Observer()
+    peer.run(10, OLD)
+    for hour in range(38 * 24, 40 * 24 + 3):
+        peer.run(hour / 24)
+    assert not peer.accepts(OLD)
+
+
+def test_enrolled_peer_that_saw_others_later_gives_no_such_day() -> None:
+    enrolled = [AUTHORITY.enroll(name).certificate for name in ("me", "lasting")]
+    peer = Observer(*enrolled)
+    peer.known[ME.peer_id] = enrolled[0]
+    peer.run(10, OLD)
+    peer.run(12, enrolled[1])
+    peer.run(50)
+    assert not peer.accepts(OLD)
+
+
 def test_restarts_do_not_repeat_that_day() -> None:
     peer = Observer()
     peer.run(0, OLD)
@@ -210,6 +237,25 @@ def test_false_reports_are_bounded_and_swept(monkeypatch) -> None:
     assert [end for (_, flag), end in peer.rows.items() if flag == "lease"] == [at(30)] * 5
     peer.run(0.1, OLD)
     assert sum(bool(end) for (_, flag), end in peer.rows.items() if flag == "lease") == 2
+
+
+@pytest.mark.parametrize(("day", "severities"), [(20, []), (35, ["warning"]), (39.5, ["error"])])
+def test_machine_that_runs_alone_is_warned_before_its_lease_ends(day: float, severities: list[str]) -> None:
+    peer = Observer()
+    peer.run(10, OLD)
+    peer.run(day - 0.1)
+    peer.run(day)
+    problems = peer.leases.problems([ME.peer_id], lambda name: True, 0.0)
+    assert [found.severity for found in problems if found.code == "token_ends"] == severities
+
+
+@pytest.mark.parametrize(("day", "codes"), [(0.5, []), (1.1, ["authority_absent"])])
+def test_key_that_never_signed_a_list_is_absent_a_day_after_it_made_the_token(day: float, codes) -> None:
+    node = token_node("marked", is_renewed=True, not_before=at(0) - LENIENT)
+    peer = Observer(node, listed=False)
+    peer.run(day, node)
+    problems = peer.leases.problems([ME.peer_id, node.peer_id], lambda name: True, 0.0)
+    assert [found.code for found in problems] == codes
 
 
 # --- a cluster --------------------------------------------------------------------------------
