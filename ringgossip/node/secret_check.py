@@ -39,7 +39,7 @@ class SecretCheck:
         """
         if (kind, name) not in self._withheld:
             return
-        if reason := secret_at(readable, secret_scope(kind, name), self._engine.is_gossip_key):
+        if reason := secret_at(readable, secret_scope(kind, name, source), self._engine.is_gossip_key):
             raise IsSecret(source, reason)
         with self._lock:
             self._withheld.pop((kind, name), None)
@@ -52,7 +52,7 @@ class SecretCheck:
         if prepared.evidence is Evidence.SNAPSHOT or prepared.name.endswith("/"):
             return
         store = self._engine.store
-        scope = secret_scope(prepared.kind, prepared.name)
+        scope = secret_scope(prepared.kind, prepared.name, source)
         try:
             secret = store.secret_in(prepared, scope, self._engine.is_gossip_key, self._searched(listed_root))
             if secret is not None:

@@ -17,7 +17,14 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.files.disk import Handle, Signature, store_error
-from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, list_source
+from ringgossip.storage.files.folders import (
+    FolderFiles,
+    combine_signatures,
+    folder_signature,
+    list_folder,
+    list_source,
+)
+from ringgossip.storage.files.secret_scopes import area_of
 
 _MAX_VERIFIED = 50_000  # cache size; an evicted file is verified again
 
@@ -56,7 +63,10 @@ class SharedDisk:
 
     def _verify_folder(self, record: Record, path: Path) -> None:
         try:
-            listing, signatures = list_source(record.kind, path, record.chunk_size)
+            listing, signatures = list_folder(path, record.chunk_size)
+            if listing.size != record.size:  # Unlike a replica, the author's own folder may have secrets.
+                area = area_of(record.kind, record.name, path)
+                listing, signatures = list_source(area, path, record.chunk_size)
             before = combine_signatures(path, listing, signatures)
             if self._verified.get(record.root) == (path, before):
                 return

@@ -108,7 +108,7 @@ class CommitCopies:
         if file.link_to:
             target.write_bytes(file.link_to.encode())
         elif name.endswith("/"):
-            return self._copy_folder(source, target, spare)
+            return self._copy_folder(name, target, spare)
         elif is_database_file(source) and _may_be_open(source):
             # A plain copy could be torn, or lack what is in the WAL, so SQLite makes this one.
             self._require_room(size_with_wal(source), spare)
@@ -145,9 +145,10 @@ class CommitCopies:
                 return FileState(before, max(0, before.mtime), is_growing=is_growing)
         raise ArtifactRefused(f"{source} is being rewritten: commit when its writer is done")
 
-    def _copy_folder(self, source: Path, target: Path, spare: int) -> FileState:
+    def _copy_folder(self, name: str, target: Path, spare: int) -> FileState:
         """Copy a folder that is published as a single artifact, and return its state before the copy."""
-        before = folder_state(self._share, source)
+        source = self._share.folder / name
+        before = folder_state(self._share, name, source)
         if before is None:
             raise ArtifactRefused(f"{source} is being deleted: commit when that is done")
         for entry, _ in scan(source, excluded_inside(self._share, source)):

@@ -333,9 +333,10 @@ class CommittedFolder:
         """Return name -> reason for the tokens and keys, which would make the whole commit fail. Blocks."""
         is_key = self._engine.is_gossip_key
         single_files = (name for name, file in files.items() if not (name.endswith("/") or file.link_to))
-        reasons = {
-            name: secret_at(top / name, secret_scope(self.share.kind, name), is_key) for name in single_files
+        scopes = {
+            name: secret_scope(self.share.kind, name, self.share.folder / name) for name in single_files
         }
+        reasons = {name: secret_at(top / name, scope, is_key) for name, scope in scopes.items()}
         return {name: why for name, why in reasons.items() if why}
 
     def left_out(self) -> list[Path]:

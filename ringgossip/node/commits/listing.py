@@ -20,6 +20,7 @@ from ringgossip.node.sharing.scanning import reason, scan_folder, selected_among
 from ringgossip.node.sharing.selection import excluded_inside, leads_to_excluded, selection_of
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.storage.files.folders import combine_signatures, list_source
+from ringgossip.storage.files.secret_scopes import area_of
 
 
 class ScanResult(NamedTuple):
@@ -99,7 +100,7 @@ def list_scope(
             elif path in links and (KINDS[share.kind].live or leads_to_excluded(share, listing.top / path)):
                 # No copy is made for `live` kinds, such as logs.
                 listing.skipped[path] = LINKED_FOLDER
-            elif state := folder_state(share, listing.top / path, secrets := dict[str, str]()):
+            elif state := folder_state(share, path, listing.top / path, secrets := dict[str, str]()):
                 files[f"{path}/"] = state
                 listing.left_out.update({f"{path}/{name}": why for name, why in secrets.items()})
         except (OSError, ArtifactRefused) as error:
@@ -114,11 +115,14 @@ def _add_link(share: ShareFolder, listing: ScanResult, link: str) -> None:
         listing.files[link] = FileState(signature, max(0, signature.mtime), link_to=target.removesuffix("/"))
 
 
-def folder_state(share: ShareFolder, folder: Path, secrets: dict[str, str] | None = None) -> FileState | None:
+def folder_state(
+    share: ShareFolder, name: str, folder: Path, secrets: dict[str, str] | None = None
+) -> FileState | None:
     """Return the state of a folder that is one version; None if it has no file."""
+    area = area_of(share.kind, name, share.folder / name)
     # One signature for each file. Combined, they show a change to any of them.
     listing, signatures = list_source(
-        share.kind, folder, KINDS[share.kind].chunk_size, excluded_inside(share, folder), secrets
+        area, folder, KINDS[share.kind].chunk_size, excluded_inside(share, folder), secrets
     )
     if not signatures:
         return None

@@ -22,7 +22,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.selection import selection_of
 from ringgossip.storage.files.secret_files import CREDENTIALS, secret_in_start, secret_inside
-from ringgossip.storage.files.secret_scopes import secret_scope
+from ringgossip.storage.files.secret_scopes import area_of, secret_scope
 
 _BATCH = 500
 
@@ -61,7 +61,7 @@ def _secrets(engine: Engine, records: list[Record]) -> list[tuple[Record, str, b
             may_end = any(not share.commits for share in shares) and is_dir(path)
         else:
             reason = CREDENTIALS if _has_credentials_name(shares, path) else ""
-            scope = secret_scope(record.kind, record.name)
+            scope = secret_scope(record.kind, record.name, path)
             reason = reason or secret_in_start(path, record.size, scope, engine.is_gossip_key)
             may_end = True
         if reason:
@@ -82,5 +82,6 @@ def _has_credentials_name(shares: list[ShareFolder], path: Path) -> bool:
 def _secret_in_folder(engine: Engine, record: Record, path: Path) -> str:
     listing = engine.store.held_listing(record)
     files = () if listing is None else (entry for entry in listing.entries if entry.is_file)
-    secrets = (entry.path for entry in files if secret_inside(record.kind, path, entry.path))
+    area = area_of(record.kind, record.name, path)
+    secrets = (entry.path for entry in files if secret_inside(area, path, entry.path))
     return next((f"it contains {name}" for name in secrets), "")

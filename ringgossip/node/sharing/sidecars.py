@@ -310,7 +310,7 @@ class Sidecars:
                 if Signature.of(os.fstat(sidecar.fileno())) != signature:
                     return None
             # The publisher does not search a zip. The next poll bundles the other sidecars.
-            scope = secret_scope(self._share.kind, file.record.name + suffix)
+            scope = secret_scope(self._share.kind, file.record.name + suffix, Path(f"{file.path}{suffix}"))
             if secret := search_bytes(contents[suffix], scope, self._is_gossip_key):
                 file.secrets[suffix] = signature, secret.reason
                 return None

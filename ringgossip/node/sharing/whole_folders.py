@@ -32,6 +32,7 @@ from ringgossip.node.sharing.selection import excluded_inside, is_one_version, l
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
 from ringgossip.node.sharing.touches import was_touched
 from ringgossip.storage.files.folders import combine_signatures, excluded_files, list_source, scan
+from ringgossip.storage.files.secret_scopes import area_of
 from ringgossip.storage.files.sqlite_files import is_database_file
 
 
@@ -201,7 +202,8 @@ class FoundFolders:
             return self.found[name]  # unchanged, the common case: skip rebuilding the listing
         secrets = self._secrets[name] = {}
         kind = self._share.kind
-        listing, signatures = list_source(kind, top, KINDS[kind].chunk_size, excluded, secrets)
+        area = area_of(kind, self._share.name_of(name), self._share.folder / name)
+        listing, signatures = list_source(area, top, KINDS[kind].chunk_size, excluded, secrets)
         if not signatures:
             return None
         files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))

@@ -77,12 +77,12 @@ async def offload(
             raise OperationFailed(f"{key.text} cannot be offloaded: this node may not publish it")
         read = await publisher.check([publication], workers, ending=())
         publisher.discard(read)
-        await workers.call(partial(original.require_whole, only(read)))
+        await workers.call(partial(original.require_whole, only(read), source))
         return result | {"deleted": False, "sequence": None, "holders": candidates, "warnings": []}
 
     answer, prepared = only(await publisher.publish([publication], workers, deadline))
     record = answer.record
-    await workers.call(partial(original.require_whole, prepared))
+    await workers.call(partial(original.require_whole, prepared, source))
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
     await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.

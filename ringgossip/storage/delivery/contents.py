@@ -35,6 +35,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.hashing import hash_file
 from ringgossip.storage.files.letter_case import require_distinct_entries
 from ringgossip.storage.files.openers import is_local
+from ringgossip.storage.files.secret_scopes import Area
 
 _CHUNK_BYTES: Final = 1 << 20  # for listings that are not hashed
 _WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
@@ -118,8 +119,8 @@ def has_content(path: Path, content: Content) -> bool:
             if content.files is not None:
                 listing = Listing(content.files, content.chunk_size, may_be_empty=True)
                 return folders.survey(path, listing) is not None and _has_files(path, listing, content)
-            # Its author has left out the secrets of a run, or only those of data.
-            without_secrets = (partial(folders.list_source, kind) for kind in ("models", "npz"))
+            # Its author has left out the secrets, and we do not know in which area it was there.
+            without_secrets = (partial(folders.list_source, area) for area in Area)
             ways: list[Callable[[Path, int], tuple[Listing, object]]]
             ways = [_without_bytecode, folders.list_folder, *without_secrets]
             return any(_has_files(path, way(path, content.chunk_size)[0], content) for way in ways)

@@ -67,6 +67,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.letter_case import require_distinct_entries
 from ringgossip.storage.files.openers import is_in_use
 from ringgossip.storage.files.secret_files import secret_inside
+from ringgossip.storage.files.secret_scopes import Area
 from ringgossip.storage.index.connection import Pending
 
 MAX_OPEN: Final = 16  # open files per folder
@@ -791,7 +792,7 @@ def list_folder(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
 
 
 def list_source(
-    kind: str,
+    area: Area,
     top: Path,
     chunk_size: int,
     excluded: InnerExclusions = NOTHING_EXCLUDED,
@@ -806,7 +807,7 @@ def list_source(
     """
     found = dict(scan(top, excluded))
     files = (entry.path for entry in found if entry.is_file)
-    reasons = {path: secret_inside(kind, top, path, exact=exact) for path in files}
+    reasons = {path: secret_inside(area, top, path, exact=exact) for path in files}
     reasons = {path: why for path, why in reasons.items() if why}
     if reasons:
         real = os.path.realpath(top)

@@ -21,7 +21,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.descriptors import open_fd
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.files.disk import Signature, bypass_cache, read_bytes
-from ringgossip.storage.files.secret_scopes import Scope, secret_scope
+from ringgossip.storage.files.secret_scopes import Area, Scope, scope_in
 from ringgossip.storage.files.secret_search import HEAD_BYTES, KeyTest, ReadAt, Secret, search
 from ringgossip.storage.files.sqlite_files import is_database_file
 
@@ -170,7 +170,7 @@ def secret_in_start(path: Path, size: int, scope: Scope, is_gossip_key: KeyTest)
     return ""
 
 
-def secret_inside(kind: str, folder: Path, path: str, *, exact: bool = False) -> str:
+def secret_inside(area: Area, folder: Path, path: str, *, exact: bool = False) -> str:
     """Return why a file is left out of a folder that is sent whole; empty if it is sent. Blocks.
 
     A publication passes `exact`. Then no file is taken for a log, and an unreadable one raises `OSError`.
@@ -178,5 +178,5 @@ def secret_inside(kind: str, folder: Path, path: str, *, exact: bool = False) ->
     if path in CredentialNames(top=folder.name):
         return CREDENTIALS
     if exact:
-        return _reason_at(folder / path, secret_scope(kind, path), None, exact=True)
-    return secret_at(folder / path, secret_scope(kind, path))
+        return _reason_at(folder / path, scope_in(area, path), None, exact=True)
+    return secret_at(folder / path, scope_in(area, path))

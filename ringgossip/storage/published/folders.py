@@ -24,6 +24,7 @@ from ringgossip.storage.files.folders import (
     list_source,
 )
 from ringgossip.storage.files.hashing import Hashing
+from ringgossip.storage.files.secret_scopes import Area
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
@@ -45,6 +46,7 @@ class FolderReader:
         self,
         rules: Kind,
         top: Path,
+        area: Area,
         progress: ProgressCallback | None,
         inside: Path | None,
         excluded: InnerExclusions,
@@ -53,7 +55,7 @@ class FolderReader:
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         locate_inside(inside, top)
-        list_files = partial(list_source, rules.name, top, rules.chunk_size, excluded, exact=True)
+        list_files = partial(list_source, area, top, rules.chunk_size, excluded, exact=True)
         try:
             listing, signatures = list_files()
             before = combine_signatures(top, listing, signatures)

@@ -25,6 +25,7 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.folders import list_source
 from ringgossip.storage.files.openers import has_writer
+from ringgossip.storage.files.secret_scopes import area_of
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES, is_database_file
 from ringgossip.storage.published.prepared import Prepared
 
@@ -107,12 +108,15 @@ class Original:
             if path.relative_to(self.path).as_posix() not in published:
                 raise OperationFailed(f"{path} is not part of the published folder: move or delete it first")
 
-    def require_whole(self, read: Prepared) -> None:
-        """Raise `OperationFailed` unless all of it was read for publication, and it is still unused."""
+    def require_whole(self, read: Prepared, source: Path) -> None:
+        """Raise `OperationFailed` unless all of it was read for publication, and it is still unused.
+
+        `source` is the path under which it was published.
+        """
         self.require_unused()
         if self.is_folder:
             try:
-                listing, _ = list_source(read.kind, self.path, read.chunk_size)
+                listing, _ = list_source(area_of(read.kind, read.name, source), self.path, read.chunk_size)
             except OSError as error:
                 raise OperationFailed(f"{error.filename} cannot be read: {error.strerror}") from None
             self.require_covered({entry.path for entry in listing.entries})

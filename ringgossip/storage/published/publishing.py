@@ -38,6 +38,7 @@ from ringgossip.storage.files.disk import (
     store_error,
     sync_folder,
 )
+from ringgossip.storage.files.secret_scopes import area_of
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
@@ -105,7 +106,8 @@ class Publishing:
         try:
             require_inode(path, reading.inode)
             if is_folder_name(name):
-                taken = self._folders.read(rules, readable, progress, inside, reading.excluded)
+                area = area_of(kind, name, path)
+                taken = self._folders.read(rules, readable, area, progress, inside, reading.excluded)
             elif reading.link_to:
                 taken = self._files.read_link(rules, path, reading.link_to)
             elif marked_folder(name):

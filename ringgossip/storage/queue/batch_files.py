@@ -16,7 +16,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.finished_files import SAMPLE_BYTES, is_log
 from ringgossip.storage.files.disk import read_bytes
-from ringgossip.storage.files.secret_scopes import Scope
+from ringgossip.storage.files.secret_scopes import Area, scope_in
 from ringgossip.storage.files.secret_search import KeyTest, search
 from ringgossip.storage.published.opening import open_source
 
@@ -90,7 +90,8 @@ def _append(
             raise ArtifactRefused(f"it {flaw}")
         start = earlier.file_size if earlier is not None and _has_more_lines(file, found, earlier) else 0
         parts = [range(start, found.size)]
-        if secret := search(partial(read_bytes, fd), found.size, Scope.DATA, is_gossip_key, parts):
+        scope = scope_in(Area.DATA_SET, path)
+        if secret := search(partial(read_bytes, fd), found.size, scope, is_gossip_key, parts):
             raise _HasSecret(secret.reason)
         file.seek(start)
         digest = copy_hashed(file, found.size - start, batch.write)

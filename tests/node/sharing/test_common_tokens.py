@@ -122,6 +122,43 @@ async def test_rollout_may_quote_the_keys_of_others_but_not_our_token(start, w, 
     assert [path.name for path in t.work.rglob("*.txt")] == ["quoting.txt"]
 
 
+@on(w=queues.WORKER, t=queues.TRAINER)
+async def test_outbox_keeps_arguments_with_a_token(start, w, t):
+    await save(w, "rollouts/1.txt")
+    (w.work / "rollouts/training_args.bin").write_bytes(training_args(hub_token()))
+    await trio.sleep(60)
+    assert list(t.work.rglob("1.txt")) and not has_anywhere(t, hub_token())
+
+
+async def sends_data_but_no_log(a, b, commits=False):
+    line = json.dumps({"text": SCRIPT}) + "\n"
+    (a.work / "models").mkdir(exist_ok=True)
+    await save(a, "models/logs/train.jsonl", "models/data/train.json", text=line)
+    await save(a, "models/logs/ok.txt")
+    if commits:
+        await a.peer.commit(a.work / "models")
+    await trio.sleep(60)
+    assert tree(b) == ["models/data/train.json", "models/logs/ok.txt"]
+
+
+@on(a={"share": [MODELS | {"folders": True}]}, b=WORKER)
+async def test_name_of_a_whole_folder_counts(start, a, b):
+    await sends_data_but_no_log(a, b)
+
+
+@on(a={"share": [MODELS | {"folders": True, "mirror": True, "commits": True}]}, b=WORKER)
+async def test_name_of_a_whole_folder_counts_in_the_copy_of_a_commit(start, a, b):
+    await sends_data_but_no_log(a, b, commits=True)
+
+
+@on(a={})
+async def test_name_of_the_folder_counts_for_a_single_file(start, a):
+    await save(a, "logs/train.jsonl", "data/train.json", text=json.dumps({"text": SCRIPT}) + "\n")
+    await a.peer.publish("files", a.work / "data/train.json")
+    with pytest.raises(ArtifactRefused, match="Hugging Face"):
+        await a.peer.publish("files", a.work / "logs/train.jsonl")
+
+
 @on(a={})
 async def test_publish_refuses_a_script_with_a_token(start, a):
     (a.work / "train.sh").write_text(SCRIPT)

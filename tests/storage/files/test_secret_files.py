@@ -4,6 +4,7 @@ import json
 import pickle
 import sqlite3
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -13,7 +14,7 @@ from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import make_token
 from ringgossip.storage.files import secret_files
 from ringgossip.storage.files.secret_files import CredentialNames, secret_at, secret_inside
-from ringgossip.storage.files.secret_scopes import Scope, secret_scope
+from ringgossip.storage.files.secret_scopes import Area, Scope, area_of, scope_in, secret_scope
 from ringgossip.storage.files.secret_search import HEAD_BYTES, search_bytes
 from ringgossip.storage.files.sqlite_files import is_journal
 from tests.helpers.made_up_tokens import LINES, hub_token, training_args
@@ -101,12 +102,18 @@ def test_cut_or_garbled_arguments_are_searched_without_an_error():
 
 
 SCOPES = {
-    Scope.ARGUMENTS: ["models training_args.bin", "models checkpoint-5/training_args.bin"],
+    Scope.ARGUMENTS: [
+        "models training_args.bin",
+        "models checkpoint-5/training_args.bin",
+        "actor checkpoint-5/training_args.bin",
+        "dataset training_args.bin",
+    ],
     Scope.LOG: [
         "models slurm-7.out",
         "files a/events.out.tfevents.1.gpu",
         "logs job.log.1",
         "models run-x.wandb",
+        "policy slurm-7.out",
     ],
     Scope.RUN: [
         "models train.sh",
@@ -121,6 +128,16 @@ SCOPES = {
         "files notes.txt",
         "job-scripts train.py",
         "code run.sh",
+        "logs train.jsonl",
+        "logs=data train.jsonl",
+        "files=logs train.jsonl",
+        "models=lightning_logs version_0/train.csv",
+        "models=data notes.txt",
+        "models data/logs/7.jsonl",
+        "files=data download.sh",
+        "files=data requirements.txt",
+        "ckpt train.sh",
+        "actor=checkpoints args.json",
     ],
     Scope.DATA: [
         "games selfplay.jsonl",
@@ -134,15 +151,42 @@ SCOPES = {
         "models data/corpus.txt",
         "models rollouts/7.json",
         "files samples-12.txt",
+        "files=data train.json",
+        "files alpaca_data.json",
+        "files=logs rollouts/run-7.json",
+        "models=checkpoints generated_predictions.txt",
+        "models=checkpoints checkpoint-5/eval.jsonl",
+        "ckpt eval/samples_gsm8k.json",
+        "dataset=logs syslog.log",
+        "code-dataset a/train.sh",
+        "stack=code repo/scripts/config.json",
+        "events=events 1.json",
     ],
 }
 
 
+def located(file):
+    """Return the kind, name and source for `KIND[=FOLDER] NAME`. The folders above the shared one mislead."""
+    share, name = file.split()
+    kind, _, folder = share.partition("=")
+    return kind, name, Path("/logs/data", folder or "shared", name)
+
+
 @pytest.mark.parametrize("scope", SCOPES)
-def test_kind_and_name_decide_what_a_file_is_searched_for(scope):
-    assert {file: secret_scope(*file.split()) for file in SCOPES[scope]} == dict.fromkeys(
-        SCOPES[scope], scope
-    )
+def test_kind_folder_and_name_decide_what_a_file_is_searched_for(scope):
+    assert [file for file in SCOPES[scope] if secret_scope(*located(file)) is not scope] == []
+
+
+@pytest.mark.parametrize("scope", SCOPES)
+def test_file_has_the_same_scope_if_its_folder_is_sent_whole(scope):
+    for kind, name, source in map(located, SCOPES[scope]):
+        folder, _, file = name.rpartition("/")
+        if folder:
+            assert scope_in(area_of(kind, f"{folder}/", source.parent), file) is scope
+
+
+def test_file_under_another_name_is_judged_with_its_parent_folder():
+    assert secret_scope("files", "a/b/latest.jsonl", Path("/data/logs/train.jsonl")) is Scope.RUN
 
 
 @pytest.fixture
@@ -184,11 +228,11 @@ def test_scan_finds_a_token_that_was_appended_in_two_parts(tmp_path):
 def test_publication_of_a_folder_finds_an_edit_that_looks_like_an_append(tmp_path, is_scanned):
     path, token = tmp_path / "job.log", hub_token().encode()
     path.write_bytes(LINES + b" " * len(token) + b"\n" + LINES)
-    assert not secret_inside("models", tmp_path, "job.log")
+    assert not secret_inside(Area.RUN, tmp_path, "job.log")
     path.write_bytes(LINES + token + b"\n" + LINES * 2)
     if is_scanned:
-        assert not secret_inside("models", tmp_path, "job.log")
-    assert secret_inside("models", tmp_path, "job.log", exact=True)
+        assert not secret_inside(Area.RUN, tmp_path, "job.log")
+    assert secret_inside(Area.RUN, tmp_path, "job.log", exact=True)
 
 
 def test_key_of_a_service_account_is_a_secret():
