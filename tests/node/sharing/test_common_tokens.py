@@ -51,6 +51,8 @@ async def save_model(machine, folder, step, token):
 
 def as_release_0_13(machine):
     with closing(sqlite3.connect(machine.data / "index.db")) as index, index:
+        index.execute("DROP TABLE active_games")
+        index.execute("DROP TABLE unsent_games")
         index.execute("UPDATE meta SET value = 7 WHERE key = 'format'")
 
 
