@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sqlite3
 from contextlib import closing, suppress
 from unittest import mock
@@ -9,6 +10,7 @@ from unittest import mock
 import pytest
 import trio
 
+from ringgossip._base.log import log as peers_log
 from ringgossip.errors import ArtifactRefused
 from ringgossip.identity.tokens import make_token
 from ringgossip.storage.published import searching
@@ -273,3 +275,56 @@ async def test_log_that_grows_during_the_upgrade_is_searched_whole(start, a, b):
             log.write("next line\n")
         await trio.sleep(60)
     assert (b.work / "files/job.log").read_text() == sent
+
+
+async def upgrade(start, machine):
+    """Start a stopped machine as if after an upgrade, and return its warnings about secrets."""
+    as_release_0_13(machine)
+    with mock.patch.object(peers_log, "warning") as warning:
+        await start(machine)
+        await trio.sleep(120)
+    lines = (call.args[0] % call.args[1:] for call in warning.call_args_list)
+    return [line for line in lines if " was sent, " in line]
+
+
+@on(a={"share": [FILES]}, b={"deliver": [FILES]})
+async def test_upgrade_searches_the_sent_bytes_of_a_file_that_is_deleted(start, a, b):
+    with knowing_no_token():
+        await save(a, "files/train.sh", text=SCRIPT)
+        await a.stop(cleanly=True)
+    (a.work / "files/train.sh").unlink()
+    [line] = await upgrade(start, a)
+    assert "train.sh was sent, although" in line and "withdrawn now" in line
+
+
+@on(a={"share": [MODELS]}, b=WORKER)
+async def test_upgrade_withdraws_a_script_that_has_grown_since_it_was_sent_in_place(start, a, b):
+    with knowing_no_token():
+        await save(a, "models/train.sh", text=SCRIPT)
+        await a.stop(cleanly=True)
+    (a.work / "models/train.sh").write_text(SCRIPT + "python train.py\n")
+    [line] = await upgrade(start, a)
+    assert "withdrawn now" in line
+
+
+@on(a={"share": [MODELS | {"folders": True}]}, b=WORKER)
+async def test_upgrade_names_a_checkpoint_that_it_cannot_search_and_keeps_it_listed(start, a, b):
+    with knowing_no_token():
+        await save_model(a, "checkpoint-1", 1, hub_token())
+        await a.stop(cleanly=True)
+    shutil.rmtree(a.work / "models/checkpoint-1")
+    [line] = await upgrade(start, a)
+    assert "checkpoint-1/ was sent, and cannot be searched" in line
+    assert list(await everything(b)) == ["checkpoint-1"]
+
+
+@on(a={"share": [MODELS]}, b=WORKER)
+async def test_upgrade_names_deleted_arguments_but_no_weights_or_data(start, a, b):
+    with knowing_no_token():
+        await save(a, "models/train.jsonl")
+        await save_model(a, "", 1, hub_token())
+        await a.stop(cleanly=True)
+    for name in ("train.jsonl", "weights.bin", "training_args.bin"):
+        (a.work / "models" / name).unlink()
+    [line] = await upgrade(start, a)
+    assert "training_args.bin was sent, and cannot be searched" in line
