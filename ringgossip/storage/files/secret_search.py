@@ -9,7 +9,7 @@ import codecs
 import json
 import pickletools
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from io import BytesIO
 from typing import Final, NamedTuple
@@ -25,6 +25,7 @@ from ringgossip.storage.files.token_shapes import COMMON, MAX_MATCH_BYTES, OURS,
 HEAD_BYTES: Final = 64 << 10  # A private key with its chain of certificates has a few KiB.
 _BLOCK_BYTES: Final = 1 << 20
 _MAX_PICKLE_BYTES: Final = 4 << 20  # `training_args.bin` has about 5 KB.
+_AS_ASCII: Final = bytes(byte if 0 < byte < 128 else ord(" ") for byte in range(256))
 _WRAPPED_TOKEN: Final = re.compile(r"""["']?ringgossip\d+_[\w\s-]{100,}["']?""", re.ASCII)
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z0-9 ]+-----.*?(-----END [A-Z0-9 ]+-----|\Z)", re.DOTALL)
 _PRIVATE_KEY: Final = re.compile(r"-----BEGIN [A-Z0-9 ]*PRIVATE KEY")
@@ -47,7 +48,7 @@ def search(
     size: int,
     scope: Scope,
     is_gossip_key: KeyTest | None = None,
-    parts: Iterable[range] | None = None,
+    parts: Sequence[range] | None = None,
 ) -> Secret | None:
     """Return a secret in a content of `size` bytes; None if it has none. Raises what `read` raises.
 
@@ -56,6 +57,9 @@ def search(
     if scope is Scope.ARGUMENTS:
         return _token_in(_pickled_text(read(min(size, _MAX_PICKLE_BYTES), 0)), 0, scope, is_end=True)
     head = read(min(size, HEAD_BYTES), 0)
+    # Another program may append UTF-8 to such a log, so that is searched as it is, too.
+    if _is_utf_16(head) and (secret := _search_utf_16(read, size, scope, is_gossip_key, parts)):
+        return secret
     if scope is not Scope.LOG and _is_binary(head):
         return None
     if reason := _key_in(head, is_gossip_key):
@@ -83,6 +87,29 @@ def search_bytes(content: bytes, scope: Scope, is_gossip_key: KeyTest | None = N
     return search(
         lambda length, offset: content[offset : offset + length], len(content), scope, is_gossip_key
     )
+
+
+def _is_utf_16(head: bytes) -> bool:
+    """Windows PowerShell writes scripts and logs like that. Raw weights may begin with the same mark."""
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        with suppress(UnicodeError):
+            codecs.getincrementaldecoder("utf-16")().decode(head)
+            return True
+    return False
+
+
+def _search_utf_16(
+    read: ReadAt, size: int, scope: Scope, is_gossip_key: KeyTest | None, parts: Sequence[range] | None
+) -> Secret | None:
+    """Search the low byte of each character. For ASCII, and so for every token, that is the character."""
+    low = 0 if read(2, 0) == codecs.BOM_UTF16_LE else 1
+
+    def read_narrow(length: int, offset: int) -> bytes:
+        return read(2 * length, 2 * offset)[low::2].translate(_AS_ASCII)
+
+    halves = None if parts is None else [range(part.start // 2, part.stop // 2 + 1) for part in parts]
+    secret = search(read_narrow, size // 2, scope, is_gossip_key, halves)
+    return None if secret is None else secret._replace(offset=2 * secret.offset)
 
 
 def _blocks(read: ReadAt, size: int, part: range) -> Iterator[tuple[int, bytes]]:

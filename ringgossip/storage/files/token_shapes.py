@@ -53,6 +53,10 @@ _NOT_WORDS: Final = rf"(?![a-z0-9]{{0,40}}+(?:[A-Z][a-z0-9]{{2,40}}+){{0,12}}+(?
 _JWT: Final = r"(eyJ[\w-]{16})"
 _HEX_KEY: Final = "(?:local-)?" + _exactly("0-9a-f", 40)  # A private server of W&B adds that prefix.
 _IN_NETRC: Final = r"\.ai[\s\S]{1,80}?password"
+_NEWLINE: Final = r"(?:\r?\n|\\{1,2}n)"
+_INDENTED_LINE: Final = rf"{_NEWLINE} [^\\\r\n]{{0,60}}+"
+# The `key` of a section `wandb` in YAML, after up to five other indented lines, or the first in JSON.
+_NESTED_KEY: Final = rf"(?::(?:{_INDENTED_LINE}){{0,5}}?{_NEWLINE} {{1,16}}|\W{{2,24}})(?:key|token)"
 # A presigned URL names its key before a `/` or `&`, and has no secret.
 _KEY_ID: Final = r"(?<![A-Z0-9]{5})([A-Z0-9]{16})(?![\w/%&])"
 
@@ -61,7 +65,11 @@ OURS: Final = (_prefixed("a token that admits machines to a cluster", r"ringgoss
 COMMON: Final = (
     _prefixed("a token of Hugging Face", f"hf_(?:{_NOT_WORDS}{_exactly(_BASE62, 34)}|(?:oauth|jwt)_{_JWT})"),
     _prefixed("a key of Weights & Biases", "wandb_v1_" + _at_least(r"\w", 40)),
-    _labelled("a key of Weights & Biases", rf"wandb(?:[\W_]?(?:key|token|login)|{_IN_NETRC})", _HEX_KEY),
+    _labelled(
+        "a key of Weights & Biases",
+        rf"wandb(?:[\W_]?(?:key|token|login)|{_IN_NETRC}|{_NESTED_KEY})",
+        _HEX_KEY,
+    ),
     _labelled("an API key, as of Weights & Biases", "api[_-]?key", _HEX_KEY),
     # The secret half has no prefix, and may be under any name. So the ID stands for it.
     _prefixed("a key of AWS", rf"A(?:KIA|SIA(?=[A-Z]{{0,15}}\d)){_KEY_ID}"),

@@ -65,6 +65,22 @@ def test_longer_word_is_no_token_although_a_read_ends_in_it():
         assert not secret_in(b" " * (2**20 - before_edge) + hub_token().encode() + b"AndMore\n", Scope.RUN)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("lines", [0, 10])
+def test_token_is_found_in_utf_16_with_a_byte_order_mark(encoding, lines):
+    script = f'\ufeff# caf\xe9 \u4e00\n{LINES.decode() * lines}$env:HF_TOKEN="{hub_token()}"\n'
+    assert "Hugging Face" in secret_in(script.encode(encoding), Scope.RUN)
+
+
+def test_scan_finds_a_token_that_is_appended_in_utf_16(tmp_path):
+    path = tmp_path / "job.log"
+    path.write_text(LINES.decode(), "utf-16")
+    assert not secret_at(path, Scope.LOG)
+    with path.open("a", encoding="utf-16") as log:
+        log.write(f"{hub_token()}\n")
+    assert secret_at(path, Scope.LOG)
+
+
 def test_token_is_found_after_the_zeros_of_a_cleared_log(token):
     assert secret_in(bytes(3 << 20) + LINES + token)
 

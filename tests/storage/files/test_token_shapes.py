@@ -28,6 +28,9 @@ TOKENS = {
     "wandb in the environment": f'os.environ["WANDB_API_KEY"] = "{HASH}"',
     "wandb as a default": f'add_argument("--wandb-key", type=str, default="{HASH}")',
     "wandb in a run's config": f"wandb_token:\n  value: {HASH}",
+    "wandb as a nested key": f"wandb:\n  key: {HASH}",
+    "wandb as a later nested key": f"logger:\n  wandb:\n    project: small\n    key: {HASH}",
+    "wandb in nested JSON": json.dumps({"wandb": {"key": HASH}}),
     "wandb in a netrc": f"machine api.wandb.ai\n  login user\n  password {HASH}",
     "aws ID": f"AKIA{KEY_ID},{AWS_SECRET}",
     "aws temporary ID": f'Session("ASIA{KEY_ID}")',
@@ -43,6 +46,7 @@ TOKENS = {
 HARMLESS = {
     "git hashes": json.dumps({"commit": HASH, "_commit_hash": HASH, "wandb_run": HASH, "cache_key": HASH}),
     "hash after an empty key": f"api_key: null\nrevision: {HASH}",
+    "key of the next section": f"wandb:\n  project: small\ncache:\n  key: {HASH}",
     "longer hash": f"api_key: {drawn(64, HEX)}",
     "names": "hf_model hf_hub_download hf_llama3instruct8bchatfinetuned2025v",
     "name with a token's length": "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 = 1",
