@@ -171,13 +171,19 @@ class Links:
             current = Path(os.path.realpath(self._folder(key) / _CURRENT))
             for name, since in list(self._replaced.get(key, {}).items()):
                 is_due = monotonic() >= since + _GRACE_SECONDS
-                if (is_due or at_once) and not _is_same(name, current):
-                    with contextlib.suppress(OSError), self._keeping_ctimes(key):  # The next call retries.
-                        released += self._release(key, name, current, is_due)
+                if not (is_due or at_once) or _is_same(name, current):
+                    continue
+                with contextlib.suppress(OSError):  # The next call retries.
+                    if is_open := has_opener(name):
+                        continue  # This spares a check of all versions, and a rotated name has hundreds.
+                    with self._keeping_ctimes(key):
+                        released += self._release(key, name, current, is_open, is_due)
         return released
 
-    def _release(self, key: ArtifactKey, name: Path, current: Path, is_due: bool) -> list[Path]:
-        match has_opener(name), is_due:
+    def _release(
+        self, key: ArtifactKey, name: Path, current: Path, is_open: bool | None, is_due: bool
+    ) -> list[Path]:
+        match is_open, is_due:
             case False, False:
                 _link(current, name)
                 return [name]
