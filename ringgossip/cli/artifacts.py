@@ -422,8 +422,13 @@ def text_of(result: dict[str, Any], bucket_problem: str | None = None) -> str:
     paths = [printable(path) for path in result.get("unpublished", ())]
     if not paths:
         return _copies_text(result, bucket_problem)
-    advice = "If `ringgossip status` gives no reason, wait for the writer or its commit, or raise --deadline"
-    lines = [f"Not published. {advice}:", *paths[:50]]
+    advice = "If it names none, wait for the writer or its commit, or raise --deadline"
+    more = [f"and {len(paths) - 50} more"] if paths[50:] else []
+    lines = [
+        f"Not published. `ringgossip status` has the reason and the remedy. {advice}:",
+        *paths[:50],
+        *more,
+    ]
     return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result, bucket_problem)}"
 
 

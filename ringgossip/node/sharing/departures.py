@@ -50,7 +50,7 @@ _REVIEW_SECONDS: Final = 2.0
 _FLUSH_POLL: Final = 0.05
 
 _INTERRUPTED: Final = "the peer had no time to publish it"
-_NOT_HELD: Final = "the peer follows only the files of the last hour, as far as `ulimit -Hn` allows"
+_NOT_HELD: Final = "the peer did not have it open: it was brief, idle for an hour, or beyond `ulimit -Hn`"
 _NOT_RUNNING: Final = "the peer was not running"
 
 

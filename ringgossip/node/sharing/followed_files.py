@@ -132,11 +132,14 @@ class FollowedFiles:
         inodes = cache(lambda: {inode_at(f"{self._folder}/{name}") for name in changed})
         for name, file in self._files_to_check(examined, [*gone, *changed]).items():
             is_unchanged = name in files and name not in changed
-            self._judge(name, file, Fate.STAYS if is_unchanged else self._fate(name, file, inodes), changed)
+            fate = Fate.STAYS if is_unchanged else self._fate(name, file, inodes)
+            self._judge(name, file, fate, changed)
+            if fate is not Fate.STAYS and name in changed and inode_at(f"{self._folder}/{name}") is None:
+                gone.append(name)  # It has left since the listing. The next scan must not judge it again.
         active = {name for name in changed if self._is_active(name, files[name])}
+        self.found.update(files)
         for name in gone:
             self.found.pop(name, None)
-        self.found.update(files)
         self._attempts.stray_wals.scanned(self._attempts.scanner.top, found)
         files.update(found)
         latest = nlargest(_MIN_FILES, changed, key=lambda name: files[name].mtime)

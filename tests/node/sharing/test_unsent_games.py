@@ -52,6 +52,24 @@ async def test_last_games_of_six_hundred_writers_arrive(start, a, b):
     assert games(b).total() == 1200
 
 
+@on(**PAIR)
+async def test_file_that_is_deleted_during_a_scan_is_sent_and_not_named(start, a, b):
+    await write(a, ["s.db"], "first")
+    await trio.sleep(10)
+    scanned = followed_files.FollowedFiles.scanned
+
+    def delete_after_listing(files, found, *arguments):
+        if "s.db" in found and found["s.db"] != files.found["s.db"]:
+            (a.work / "games/s.db").unlink()
+        scanned(files, found, *arguments)
+
+    with mock.patch.object(followed_files.FollowedFiles, "scanned", delete_after_listing):
+        await write(a, ["s.db"], "last")
+        await trio.sleep(10)
+    assert await unpublished(a) == []
+    assert "s.db last" in games(b)
+
+
 @pytest.mark.parametrize("suffix", ["jsonl", "db"])
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_files_beyond_the_descriptors_are_named_if_they_had_a_last_write(tmp_path, suffix, is_replaced):
