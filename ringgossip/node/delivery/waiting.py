@@ -180,11 +180,13 @@ class WaitForAll:
         ask_authors: Callable[[str, dict[str, str], bool], Awaitable[None]],
         until_decided: Callable[[], Awaitable[None]],
         inbox: QueueInbox | None,
+        set_aside: bool,
     ) -> None:
         """`ask_authors` is `AuthorFolders.wait`, and `until_decided` is that of `Succession`."""
         self._until_decided = until_decided
         self._ask_authors = ask_authors
         self._inbox = inbox
+        self._set_aside = set_aside
         self._batches: list[Record] = []  # of a queue, with items that are yet to be delivered
         self._awaited_authors: dict[str, str] = {}  # with the reason
         self._lacks_first_file = False
@@ -343,7 +345,8 @@ class WaitForAll:
         for path, lost in self._lost.items():
             for index, found in enumerate(self._found):
                 is_later = supersedes(found.record, lost)
-                is_earlier = self._query.is_lost(lost) and _is_of_the_save_before(found.record, lost)
+                may_go_back = self._query.is_lost(lost) and (self._set_aside or bool(lost.attrs.partners))
+                is_earlier = may_go_back and _is_of_the_save_before(found.record, lost)
                 # A trainer here may have deleted it during the wait.
                 if (is_later or is_earlier) and found.path.exists():
                     which = "is later" if is_later else "is of an earlier save"
@@ -421,9 +424,7 @@ def supersedes(later: Record, lost: Record) -> bool:
 
 
 def _is_of_the_save_before(earlier: Record, lost: Record) -> bool:
-    """Return whether a replacement trainer can resume from `earlier`, if a part of the next save is lost."""
-    is_alike = pattern_of(earlier.name) == pattern_of(lost.name) and numbers(earlier.name) < numbers(
-        lost.name
-    )
-    is_of_a_save = lost.kind == "models" and bool(lost.attrs.partners)
-    return is_of_a_save and is_alike and earlier.attrs.published_at < lost.attrs.published_at
+    """Return whether a replacement trainer can resume from `earlier`, if any of the next save is lost."""
+    if lost.kind != "models" or pattern_of(earlier.name) != pattern_of(lost.name):
+        return False
+    return numbers(earlier.name) < numbers(lost.name) and earlier.attrs.published_at < lost.attrs.published_at

@@ -210,6 +210,7 @@ class VersionVerbs:
             ask_authors=self._authors.wait,
             until_decided=self._deliveries.until_decided,
             inbox=self._deliveries.inboxes.get(kind),
+            set_aside=set_aside,
         )
         if kind == "models":
             with trio.move_on_at(deadline):

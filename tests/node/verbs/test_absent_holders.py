@@ -56,6 +56,13 @@ async def test_wait_returns_the_older_model_once_the_trainer_is_overdue(start, a
 
 
 @on(a=TRAINER, b=WORKER)
+async def test_set_aside_resumes_from_the_step_before_a_lost_single_file(start, a, b):
+    await leave_with_unsent(a, b, "step-2.bin", first="step-1.bin")
+    [found] = await b.peer.wait_for_all("models", timeout=5, set_aside=True)
+    assert found.name == "step-1.bin" and "step-2.bin" in found.warning
+
+
+@on(a=TRAINER, b=WORKER)
 async def test_set_aside_gives_the_version_up_for_later_calls_too(start, a, b):
     await leave_with_unsent(a, b)
     [found] = await b.peer.wait_for_all("models", timeout=5, set_aside=True)
