@@ -168,7 +168,7 @@ class VersionAttributes(NamedTuple):
         earlier_runs: Those two for the runs before, newest first.
         began_at: When this file of games began, in Unix milliseconds. With that its author claims to follow
             the name's earlier files (`content/successions.py`); 0: before 0.13.
-        is_rotated: The file before it was offloaded or replaced, and not lost with a data folder.
+        rotations: How many files of this name were offloaded or replaced since a data folder was last lost.
 
     Saves of several files:
         partners: The other files of its save; in a tombstone, its successors: `content/saves.py`.
@@ -220,8 +220,18 @@ class VersionAttributes(NamedTuple):
     history_from: int = 0
     receipts: bytes = b""
     began_at: int = 0
-    is_rotated: bool = False
+    rotations: int = 0
     newest_files: int = 0
+
+    @property
+    def is_rotated(self) -> bool:
+        """Whether the file before this one was offloaded or replaced, and not lost with a data folder."""
+        return self.rotations > 0
+
+    @property
+    def kept_files(self) -> int:
+        """How many files of a rotated name stay; 0: all."""
+        return 0 if self.pinned else self.newest_files
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -320,7 +330,7 @@ _TIMES: Final = _Protection(
 _PROTECTIONS: Final = (
     _Protection(("last_offloaded", "has_offloaded_games"), "its offloaded versions may expire or be retired"),
     _Protection(("deleted_games", "deleted_since"), "holders may not keep its deleted games"),
-    _Protection(("began_at", "is_rotated"), "readers may miss the games of a file that it replaces"),
+    _Protection(("began_at", "rotations"), "readers may miss the games of a file that it replaces"),
     _Protection(("undoable",), "holders keep no step back for `rollback`"),
     _Protection(("resumed_from", "resumed_at"), "a restore of its author may replace later data"),
     _Protection(

@@ -109,7 +109,8 @@ class Succession:
         self._by_key: dict[ArtifactKey, list[_Pair]] | None = None  # a cache
         # For each earlier version: the artifacts whose first, or present rotated, files are not its heirs.
         self._unrelated: dict[Record, dict[tuple[ArtifactKey, bool], _Unrelated]] = {}
-        self._settled: set[Record] = set()  # rotated files that have needed no decision since the last scan
+        self._settled: set[Record] = set()  # rotated files that have needed no decision
+        self._settled_in: object = None  # They are checked again once this has changed.
         self._examined: dict[str, int] = {}  # for names of several authors: a hash of what was compared
         self._elsewhere: dict[ArtifactKey, tuple[int, list[Record]]] = {}  # `began_at`, and others' versions
         self._dirty: dict[str, None] = {}  # names
@@ -428,7 +429,9 @@ class Succession:
         held.sort(key=lambda record: record.attrs.published_at)
         stores = {record.origin: record.store for record in held}  # each node's latest data folder
         gone = {node for node in stores if is_gone(query, node)}
-        self._settled.clear()
+        if (state := (trio.current_time() // _RETRY, query.successions.changes)) != self._settled_in:
+            self._settled_in = state
+            self._settled.clear()
         for key in dict.fromkeys(record.key for record in query.predecessors()):
             if self._same_key_pairs(key):
                 self._dirty[key.name] = None
@@ -577,7 +580,7 @@ class Succession:
         for name in list(successions.by_name):
             before, now = self._followed.get(name, {}), successions.outcomes(name)
             self._followed[name] = now
-            changed = [record for record in before | now if before.get(record) != now.get(record)]
+            changed = [record for record in {**before, **now} if before.get(record) != now.get(record)]
             if not changed:
                 continue
             heirs = (successions.heir_of(decision) for decision in filter(None, map(decision_in, changed)))

@@ -657,7 +657,7 @@ class Authorship:
             return self.publish(rollback_draft(REPUBLICATION, lost, lost, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), recreated=True, forced=True, stamp=ours.stamp)
         if KINDS[ours.kind].has_games and not is_begun_apart(ours.attrs, lost.attrs.began_at):
-            attrs = ours.attrs._replace(began_at=ours.attrs.resumed_at, is_rotated=False)
+            attrs = ours.attrs._replace(began_at=ours.attrs.resumed_at, rotations=0)
             draft = replace(draft, attrs=attrs)
         return self.publish(draft, now) if self._inventory.holds(ours) else []
 

@@ -164,7 +164,7 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
 
 
 def with_beginning(known: Record | None, draft: Draft, *, is_lost: bool, is_source_gone: bool) -> Draft:
-    """Mark games with the time at which their file began, and with whether it was rotated.
+    """Mark games with the time at which their file began, and with the rotations before it.
 
     `is_lost`: this data folder never had `known`. `is_source_gone` also holds if it has offloaded that.
     """
@@ -172,22 +172,22 @@ def with_beginning(known: Record | None, draft: Draft, *, is_lost: bool, is_sour
         return draft
     attrs = draft.attrs
     if known is None:
-        return _begun(draft, attrs.published_at, is_rotated=False)
+        return _begun(draft, attrs.published_at, rotations=0)
     before = known.attrs
     if draft.amends or draft.withdrawn:
-        return _begun(draft, before.began_at, is_rotated=before.is_rotated)
+        return _begun(draft, before.began_at, rotations=before.rotations)
     has_replaced_file = is_source_gone or (draft.begins_anew and not before.renamed)
     if known.root == draft.root or not (is_lost or has_replaced_file):
         later = max(before, attrs, key=attrgetter("began_at"))
-        return _begun(draft, later.began_at, is_rotated=later.is_rotated)
+        return _begun(draft, later.began_at, rotations=later.rotations)
     if is_lost and is_begun_apart(attrs, before.began_at):
         return draft  # We had begun it before we heard of `known`.
     began_at = max(before.began_at + 1, attrs.resumed_at or attrs.published_at)
-    return _begun(draft, began_at, is_rotated=not is_lost)
+    return _begun(draft, began_at, rotations=0 if is_lost else before.rotations + 1)
 
 
-def _begun(draft: Draft, began_at: int, *, is_rotated: bool) -> Draft:
-    return replace(draft, attrs=draft.attrs._replace(began_at=began_at, is_rotated=is_rotated))
+def _begun(draft: Draft, began_at: int, *, rotations: int) -> Draft:
+    return replace(draft, attrs=draft.attrs._replace(began_at=began_at, rotations=rotations))
 
 
 def is_begun_apart(attrs: VersionAttributes, lost_began_at: int) -> bool:

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.succession.succession import Succession
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, files, games, play
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose
@@ -196,7 +197,7 @@ async def test_trainers_that_were_away_or_come_later_find_the_games_of_each_day(
     await lose(c)
     played = await rotate(b, 1)
     await a.stop(cleanly=True)
-    played += await rotate(b, 3, first=1)
+    played += await rotate(b, 5, first=1)
     await start(a)
     await a.peer.wait_for_all("games", timeout=120)
     assert sorted(games(a).elements()) == played
@@ -277,6 +278,25 @@ async def test_player_can_drain_after_its_trainer_has_missed_more_files_than_sta
     await trio.sleep(400)
     await finds(a, *played[-9:])
     assert (await b.peer.drain(30)).complete
+
+
+@on(a=READER, b=PLAIN_PLAYER | THREE_FILES)
+async def test_player_can_drain_after_it_has_offloaded_the_files_that_stay(start, a, b):
+    await rotate(b, 2)
+    for day in range(4):
+        await b.peer.offload("games", b.work / "games/s.db", copies=1, force=True)
+        play(b, "s.db", f"offloaded-{day}")
+        await trio.sleep(10)
+    await trio.sleep(30)
+    assert (await b.peer.drain(30)).complete
+
+
+@on(a=READER, b=PLAIN_PLAYER, c=READER)
+async def test_decision_marks_no_files_of_earlier_days(start, a, b, c):
+    await rotate(b, 6)
+    with patch.object(Destination, "mark", autospec=True, side_effect=Destination.mark) as mark:
+        await rotate(b, 1, first=6)
+    assert len({call.args[1] for call in mark.call_args_list}) <= 3
 
 
 @on(a=READER, b=PLAIN_PLAYER | TEN_MINUTES)

@@ -133,6 +133,10 @@ class EndedVersions:
             return False
         if self._has_enough_files_since(record.attrs.began_at + 1, newest):
             return True
+        # We may have offloaded the later files. Their holders then refuse this one, also in a drain.
+        later_files = newest.attrs.rotations - record.attrs.rotations
+        if self._versions.is_ours(record) and 0 < newest.attrs.kept_files <= later_files:
+            return True
         if not newest.expires_at:
             return False
         if record.is_jsonl:
@@ -148,12 +152,11 @@ class EndedVersions:
 
         Only the files here count, so no node gives up old games for new ones that may never arrive.
         """
-        attrs = newest.attrs
-        if not attrs.newest_files or attrs.pinned:
+        if not (kept_files := newest.attrs.kept_files):
             return False
         held = self._versions.claimed_versions(newest.key)
         beginnings = {version.attrs.began_at for version in held if version.attrs.is_rotated}
-        return sum(began_at >= time for began_at in beginnings) >= attrs.newest_files
+        return sum(began_at >= time for began_at in beginnings) >= kept_files
 
     def _last_of_same_file(self, record: Record) -> Record:
         """Return the latest among `record` and the versions held that are states of the same file."""
