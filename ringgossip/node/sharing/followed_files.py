@@ -134,8 +134,10 @@ class FollowedFiles:
             is_unchanged = name in files and name not in changed
             fate = Fate.STAYS if is_unchanged else self._fate(name, file, inodes)
             self._judge(name, file, fate, changed)
-            if fate is not Fate.STAYS and name in changed and inode_at(f"{self._folder}/{name}") is None:
-                gone.append(name)  # It has left since the listing. The next scan must not judge it again.
+            if fate is Fate.STAYS:
+                continue
+            if name not in changed or inode_at(f"{self._folder}/{name}") is None:
+                gone.append(name)  # The listing may not show that yet, but no scan must judge it again.
         active = {name for name in changed if self._is_active(name, files[name])}
         self.found.update(files)
         for name in gone:

@@ -70,6 +70,25 @@ async def test_file_that_is_deleted_during_a_scan_is_sent_and_not_named(start, a
     assert "s.db last" in games(b)
 
 
+@on(**PAIR)
+async def test_file_that_is_deleted_during_a_scan_of_another_is_not_named(start, a, b):
+    await write(a, ["s.db", "other.db"], "first")
+    await trio.sleep(10)
+    scanned = followed_files.FollowedFiles.scanned
+    played = []
+
+    def play_after_listing(files, found, *arguments):
+        if list(found) == ["other.db"] and not played:
+            played.append(play(a, "s.db", "last").unlink())
+        scanned(files, found, *arguments)
+
+    with mock.patch.object(followed_files.FollowedFiles, "scanned", play_after_listing):
+        await write(a, ["other.db"], "next")
+        await trio.sleep(10)
+    assert await unpublished(a) == []
+    assert "last" in games(b)
+
+
 @pytest.mark.parametrize("suffix", ["jsonl", "db"])
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_files_beyond_the_descriptors_are_named_if_they_had_a_last_write(tmp_path, suffix, is_replaced):
