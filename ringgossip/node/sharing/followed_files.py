@@ -129,10 +129,10 @@ class FollowedFiles:
         )
         changed = {name: None for name in files if files[name] != self.found.get(name)}
         gone = [name for name in (self.found if examined is None else examined) if name not in files]
-        inodes = cache(lambda: {inode_at(f"{self._folder}/{name}") for name in changed})
+        names_by_inode = cache(lambda: {inode_at(f"{self._folder}/{name}"): name for name in changed})
         for name, file in self._files_to_check(examined, [*gone, *changed]).items():
             is_unchanged = name in files and name not in changed
-            fate = Fate.STAYS if is_unchanged else self._fate(name, file, inodes)
+            fate = Fate.STAYS if is_unchanged else self._fate(name, file, names_by_inode)
             self._judge(name, file, fate, changed)
             if fate is Fate.STAYS:
                 continue
@@ -281,13 +281,13 @@ class FollowedFiles:
     def _is_delivered(self, name: str) -> bool:
         return self._attempts.deliveries.knows(self._attempts.scanner.top / name)
 
-    def _fate(self, name: str, file: GameFile, changed_inodes: Callable[[], set[int | None]]) -> Fate:
+    def _fate(self, name: str, file: GameFile, changed_names: Callable[[], dict[int | None, str]]) -> Fate:
         present = inode_at(f"{self._folder}/{name}")  # Each scan asks this of many files.
         if present == file.inode:
             return Fate.STAYS
         if self._is_delivered(name):
             return Fate.DELIVERED
-        if file.inode in changed_inodes():
+        if changed_names().get(file.inode, name) != name:  # It had its own name until a moment ago.
             return Fate.RENAMED
         location = None if file.main is None else file.main.location()
         new_name = "" if location is None else self._name_of(location)

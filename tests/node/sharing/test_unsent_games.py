@@ -89,6 +89,25 @@ async def test_file_that_is_deleted_during_a_scan_of_another_is_not_named(start,
     assert "last" in games(b)
 
 
+@on(**PAIR)
+async def test_files_that_are_deleted_one_by_one_during_a_scan_are_not_taken_for_renamed(start, a, b):
+    names = ["1.db", "2.db"]
+    await write(a, names, "first")
+    await trio.sleep(10)
+    fate = followed_files.FollowedFiles._fate
+
+    def delete_before_judging(files, name, *arguments):
+        (a.work / "games" / name).unlink(missing_ok=True)
+        return fate(files, name, *arguments)
+
+    await next_tick()
+    with mock.patch.object(followed_files.FollowedFiles, "_fate", delete_before_judging):
+        for name in names:
+            touch(play(a, name, f"{name} last"))
+        await trio.sleep(10)
+    assert games(b).total() == 4
+
+
 @pytest.mark.parametrize("suffix", ["jsonl", "db"])
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_files_beyond_the_descriptors_are_named_if_they_had_a_last_write(tmp_path, suffix, is_replaced):
