@@ -86,7 +86,9 @@ def test_token_is_reported_a_week_ahead_unless_it_is_short(
     life: int, day: float, expected: list[str]
 ) -> None:
     certificate = join(make_token(AUTHORITY, validity=life * DAY, seeds=SEEDS), Path("c"))
-    query = SimpleNamespace(usurper=lambda: None, token_nodes=lambda: [(certificate, NEVER)])
+    query = SimpleNamespace(
+        usurper=lambda: None, token_nodes=lambda: [(certificate, NEVER)], lease_of=lambda _: 0
+    )
     found = membership_problems(SimpleNamespace(query=query), time.time() + day * DAY, 0.0)
     assert [one.severity for one in found] == expected
 
