@@ -6,7 +6,7 @@ only while the task waits for it.
 
 import math
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import accumulate, groupby
 from pathlib import Path
@@ -25,6 +25,7 @@ from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Emit
 from ringgossip.protocol.queues import HEARTBEAT_SECONDS, done_items, heartbeat_draft, page_draft
+from ringgossip.results import InboxItem
 from ringgossip.storage.files.disk import store_error
 from ringgossip.storage.queue.batch_files import has_content, read_items
 from ringgossip.storage.queue.inbox_folder import InboxFolder
@@ -54,6 +55,7 @@ class QueueInbox:
         self._commands = commands
         self._thread = engine.pools.for_folder()[0]
         self._wake = trio.Event()
+        self._placed = trio.Event()
         self._items = InboxItems(())
         self._folders: dict[str, InboxFolder] = {}
         self._listed: dict[bytes, Record] = {}  # by batch id
@@ -275,6 +277,9 @@ class QueueInbox:
             key = self._queue_command(placement.batch, placement.entry)
             events.append(Emit(ArtifactDelivered(key.text, batch.sequence, _path_of(placement))))
         self._engine.perform(events)
+        if placed:
+            self._placed.set()
+            self._placed = trio.Event()
 
     def _place_all(self, due: list[Placement]) -> list[Placement]:
         """Stage items, store that, and rename them into their folders; return those. Blocks."""
@@ -435,6 +440,31 @@ class QueueInbox:
             self._sign_at = -math.inf
             self.wake()
             await trio.sleep(_POLL / 10)
+
+    async def oldest(self, count: int) -> list[InboxItem]:
+        """Return at most `count` items that are in the folders now, in the order of arrival."""
+        return await self._thread.call(partial(self._oldest, count))
+
+    def _oldest(self, count: int) -> list[InboxItem]:
+        found: list[InboxItem] = []
+        for (top, path), entries in list(self._items.waiting.items()):
+            with suppress(FileNotFoundError):
+                status = Path(top, path).lstat()
+                node = next(iter(entries.values())).key.origin
+                found.append(
+                    InboxItem(str(Path(top, path).absolute()), node, status.st_mtime, status.st_ctime)
+                )
+        return found[:count]
+
+    async def changed(self) -> None:
+        """Return when the next items have been placed."""
+        await self._placed.wait()
+
+    def untaken(self, batch: Record) -> list[str]:
+        """Return the paths of a batch's items that are not yet taken here."""
+        opened = self._items.batches.get(batch_id(batch))
+        entries = opened.entries if opened else []
+        return [f"{entry.folder}/{entry.path}" for entry in entries if entry.state < State.TAKEN]
 
     def undelivered(self, batches: list[Record]) -> list[Record]:
         """Return those of these batches that are listed, and have items that are yet to be delivered."""

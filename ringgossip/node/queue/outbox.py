@@ -351,6 +351,14 @@ class Outbox:
         paths = [*unknown, *self._files.unsent(), *self._files.refusals()]
         return [self.share.folder / path for path in paths]
 
+    def untaken(self, batch: Record) -> list[str]:
+        """Return the paths of a batch's items that are not yet done."""
+        ours = self._batches.get(slot_of(batch))
+        if ours is None or ours.record.root != batch.root:
+            return []
+        items = (item for index, item in enumerate(ours.items) if not ours.deleted >> index & 1)
+        return [str(self.share.folder.absolute() / item.path) for item in items]
+
     async def all_published(self, report: Callable[[str], None]) -> str:
         """Like `SharedFolder.all_published`."""
         sweep = self._tree.demand_sweep()
