@@ -247,6 +247,19 @@ class Retired(Result):
     generation: int
 
 
+class InboxItem(Result):
+    """An item in this node's inbox. Take it by deleting `path`, or by moving it out of the inbox.
+
+    `path` is absolute: a file, or a folder that was renamed into the outbox of `node`. Times are in Unix
+    seconds: `written_at` is the modification time on that node, and `arrived_at` is by this node's clock.
+    """
+
+    path: str
+    node: str
+    written_at: float
+    arrived_at: float
+
+
 class TransferView(Result, keys={"sources": "from"}):
     """A transfer in progress. Sizes are in bytes; `seconds` runs from its start to its last progress.
 

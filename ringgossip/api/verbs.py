@@ -21,6 +21,7 @@ from ringgossip.results import (
     Extended,
     GoneNode,
     Health,
+    InboxItem,
     LocalArtifact,
     Member,
     Receipt,
@@ -138,6 +139,14 @@ class Verbs:
         Pass the `path` of the last result as `after`, or nothing for any checkpoint. That path is the
         checkpoint's folder or file, and its spelling differs if a save has overwritten it. The other fields
         describe its main file. Raises `TimedOut`, and `UsageError` without a rule.
+        """
+
+    @waiting()
+    def wait_for_items(self, kind: str, count: int, *, timeout: Seconds = 60.0) -> list[InboxItem]:
+        """Wait until this node's inbox of a kind has `count` items; return that many, the oldest first.
+
+        The call takes nothing: delete or move each `path`, or the next call returns it again. Raises
+        `TimedOut` with the number of items that are there, and `UsageError` without such an inbox.
         """
 
     @immediate()

@@ -20,7 +20,7 @@ from ringgossip._base.text import (
 )
 from ringgossip.cli.members import node_named
 from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
-from ringgossip.cli.output import Bar, count_only, emit, note, table
+from ringgossip.cli.output import Bar, count_only, emit, note, print_paths, table
 from ringgossip.errors import UsageError
 from ringgossip.kind_names import is_named_kind
 
@@ -231,6 +231,7 @@ def withdraw_command(
 @click.argument("name", required=False)
 @click.option("--all", "everything", is_flag=True, help="With --delivered: all names that `deliver:` gets.")
 @click.option("--after", metavar="PATH", help="Instead of NAME: the newest checkpoint, once it is not PATH.")
+@click.option("--items", metavar="N", type=int, help="Instead of NAME: the N oldest items in KIND's inbox.")
 @click.option("--origin", metavar="NODE", help="Only versions published by NODE. [default: any node]")
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
@@ -244,6 +245,7 @@ def wait_command(
     name: str | None,
     everything: bool,
     after: str | None,
+    items: int | None,
     delivered: bool,
     set_aside: bool,
     timeout: float,
@@ -260,7 +262,22 @@ def wait_command(
 
     With --after, wait until the newest delivered checkpoint is another than PATH, and print its path. Give
     what the last call printed, or "" for any checkpoint.
+
+    With --items, wait until N items are in this node's inbox, and print their paths, the oldest first. Delete
+    or move them before the next call. --json adds each one's node and times.
     """
+    if items is not None:
+        if (
+            everything
+            or delivered
+            or set_aside
+            or any(one is not None for one in (name, after, *which.values()))
+        ):
+            raise UsageError(
+                "--items takes no NAME, --after, --all, --delivered, --set-aside, origin or version"
+            )
+        _wait_for_items(kind, items, timeout, data, as_json)
+        return
     if set_aside and not everything:
         raise UsageError("--set-aside needs --all --delivered")
     if after is not None:
@@ -274,7 +291,9 @@ def wait_command(
         return
     if everything or name is None:
         if not (everything and delivered) or any(one is not None for one in (name, *which.values())):
-            raise UsageError("give a NAME, --after, or --all --delivered without a name, origin or version")
+            raise UsageError(
+                "give a NAME, --after, --items, or --all --delivered without a name, origin or version"
+            )
         with local_client(data) as client:
             found = client.wait_for_all(kind, timeout=timeout, set_aside=set_aside)
         for warning in dict.fromkeys(one.warning for one in found if one.warning):
@@ -289,6 +308,17 @@ def wait_command(
     if artifact.warning:
         note(f"warning: {artifact.warning}")
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
+
+
+def _wait_for_items(kind: str, count: int, timeout: float, data: Path | None, as_json: bool) -> None:
+    if count < 1:
+        raise UsageError(f"--items takes a number from 1, not {count}")
+    with local_client(data) as client:
+        items = client.wait_for_items(kind, count, timeout=timeout)
+    if as_json:
+        emit({"items": items}, as_json, str)
+    else:
+        print_paths([item.path for item in items])
 
 
 # --- sync -------------------------------------------------------------------------------------

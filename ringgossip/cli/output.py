@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import shutil
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -40,6 +41,26 @@ def _print_exactly(text: str) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "backslashreplace":
         text.encode(sys.stdout.encoding)
     print(text)
+
+
+def print_paths(paths: Sequence[str]) -> None:
+    """Print one path a line for a script, with the bytes that it has on disk, whatever the locale.
+
+    Raises `OperationFailed`, and prints nothing, if a path has a line break. Another machine chose that name,
+    and a script would delete the two unrelated paths that it reads.
+    """
+    for path in paths:
+        if "\n" in path or "\r" in path:
+            raise OperationFailed(
+                f"{printable(path)} has a line break in its name, so it cannot be printed as one line: "
+                "use --json, or move it away"
+            )
+    lines = "".join(f"{path}\n" for path in paths)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.flush()
+        sys.stdout.buffer.write(os.fsencode(lines))
+    else:
+        sys.stdout.write(lines)
 
 
 def say(text: str) -> None:

@@ -23,6 +23,7 @@ from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.stopping import Stopping
+from ringgossip.node.verbs.items import ItemVerbs
 from ringgossip.node.verbs.listing import ListingVerbs
 from ringgossip.node.verbs.membership import MembershipVerbs
 from ringgossip.node.verbs.publishing import PublishingVerbs
@@ -81,6 +82,7 @@ class Peer:
         self.wait_for_all = versions.wait_for_all
         self.wait_for_checkpoint = versions.wait_for_checkpoint
         self.versions = versions.versions
+        self.wait_for_items = ItemVerbs(engine, deliveries).wait_for_items
 
         publishing = PublishingVerbs(engine, publisher, versions, shares)
         self.publish = publishing.publish

@@ -106,6 +106,7 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
         "new_gossip_key": lambda: (order_gossip_key(folder / "authority").packed,),
         "reload": lambda: (load_config(alice.config),),
         "drain": lambda: (0.01,),
+        "wait_for_items": lambda: ("rollouts", 1),
     }
     if name in special:
         return special[name]()
@@ -178,6 +179,10 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
         return
     if name in ("wait_for_all", "wait_for_checkpoint"):  # `tests/node/` has the successful cases.
         with pytest.raises(UsageError, match="no rule of `deliver:`"):
+            run()
+        return
+    if name == "wait_for_items":  # `tests/cli/test_wait_items.py` has the successful cases.
+        with pytest.raises(UsageError, match="no inbox for items of rollouts"):
             run()
         return
     if name == "offload":  # A single node must refuse; `tests/cluster/` has the successful case.
