@@ -3,6 +3,7 @@
 import logging
 from typing import Any
 
+from ringgossip._base.batch_text import reword_batches
 from ringgossip._base.text import printable, printable_lines
 
 _formatter = logging.Formatter()
@@ -21,7 +22,7 @@ class _Printable(logging.Filter):
 
 def _escaped(value: Any) -> Any:
     """Escape a log argument. Numbers are left unchanged, so that formats such as `%d` still work."""
-    return value if isinstance(value, int | float) else printable(str(value))
+    return value if isinstance(value, int | float) else printable(reword_batches(str(value)))
 
 
 log = logging.getLogger("ringgossip")

@@ -96,7 +96,12 @@ def artifacts_command(
     with local_client(data) as client:
         given = {name: value for name, value in filters.items() if value is not None}
         found = client.artifacts(kind, unlisted=unlisted, **given)
-    emit({"artifacts": [entry.as_dict() for entry in found]}, as_json, lambda: _table(found, bool(given)))
+    emit(
+        {"artifacts": [entry.as_dict() for entry in found]},
+        as_json,
+        lambda: _table(found, bool(given)),
+        keeps_keys=True,
+    )
 
 
 def _here(entry: "Artifact") -> str:
@@ -139,6 +144,7 @@ def _table(found: "list[Artifact]", filtered: bool = False) -> str:
         ],
         right=("version", "size"),
         shorten={"holders": count_only},
+        keeps_keys=True,
     )
 
 
@@ -469,6 +475,12 @@ def _not_covered_text(result: dict[str, Any]) -> str:
     return "\n  ".join([head, *names[:50], *more]) if names else ""
 
 
+def _kind_of(short: Mapping[str, Any]) -> str:
+    """Return the kind of a row of `below`; empty for a queue's items, which have paths instead of keys."""
+    kind, slash, _ = str(short["artifact"]).partition("/")
+    return kind if slash else ""
+
+
 def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     took = seconds_text(result["duration_seconds"])
     below, copied = result["below"], count_text(result["copied"], "artifact was", "artifacts were")
@@ -477,7 +489,7 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     rows = [[short["artifact"], short["copies"], short["wanted"]] for short in below[:50]]
     more = f"\nand {len(below) - 50} more" if len(below) > 50 else ""
     shown = table(["artifact", "copies elsewhere", "wanted"], rows)
-    only_here = ", ".join(sorted({short["artifact"].split("/")[0] for short in below if not short["copies"]}))
+    only_here = ", ".join(sorted({_kind_of(short) or "items" for short in below if not short["copies"]}))
     state = f"Some {only_here} have no copy elsewhere" if only_here else "Each has a copy elsewhere"
     remedy = "check on the node with `bucket:` that it works, and that its `kinds` include theirs"
     if bucket_problem:
@@ -492,7 +504,7 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
             '\nIf `ringgossip artifacts` shows one as "now by" another node, and you no longer need it, '
             "`withdraw` it on its first author."
         )
-    if named := sorted(filter(is_named_kind, {short["artifact"].split("/")[0] for short in below})):
+    if named := sorted(filter(is_named_kind, set(filter(None, map(_kind_of, below))))):
         advice += f"\nIf this peer was started without a folder of {names_text(named)}, restart it with one."
     if any(short.get("sequence") == 0 for short in below):
         advice += (

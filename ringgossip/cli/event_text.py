@@ -1,6 +1,7 @@
 """Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
 from ringgossip import events
+from ringgossip._base.batch_text import is_batch_key, reword_batches
 from ringgossip._base.text import (
     bytes_text,
     count_text,
@@ -10,19 +11,18 @@ from ringgossip._base.text import (
     seconds_text,
     utc_text,
 )
-from ringgossip.content.batches import is_batch
 from ringgossip.events import Event
 from ringgossip.protocol.membership.releases import too_old
 
 
 def sentence(event: Event) -> str:
     """Return the event as one line, with unprintable characters escaped."""
-    return printable(_sentence(event))
+    return printable(reword_batches(_sentence(event)))
 
 
 def is_news(event: Event) -> bool:
     """Return whether an event is logged without `--verbose`: mainly membership changes and problems."""
-    if isinstance(event, events.ArtifactExpired) and is_batch(event.artifact.split("/", 2)[-1]):
+    if isinstance(event, events.ArtifactExpired) and is_batch_key(event.artifact):
         return False  # A queue ends many a second.
     return isinstance(event, _LOGGED_EVENTS)
 
@@ -98,9 +98,6 @@ _TEMPLATES: dict[type[Event], str] = {
     events.DatagramsBlocked: "UDP to {name} is blocked, so everything goes over TCP",
     events.PeerProtocolError: "{name} broke the protocol: {reason}",
     events.ArtifactDelivered: "{artifact}@{sequence} is delivered to {path}",
-    events.ArtifactShown: (
-        "{artifact}@{sequence} can be read at {path}, on the disk that this node shares with {via}"
-    ),
     events.ArtifactShrank: (
         "{artifact}@{sequence} does not continue the version before it: {reason}; "
         "that one is kept as {kept_as}"
@@ -175,9 +172,18 @@ def _sentence(event: Event) -> str:
             return f"{event.name}{_at(event.address)} rejects this node: {event.reason}"
         case events.ArtifactAnnounced():
             return f"{_version(event)} was published, {bytes_text(event.size)}"
+        case events.ArtifactCompleted() | events.ArtifactShown() if is_batch_key(event.artifact):
+            return (
+                f"{_version(event)} is here, {bytes_text(event.size)}"  # Its path is of no use to a reader.
+            )
+        case events.ArtifactShown():
+            return (
+                f"{_version(event)} can be read at {event.path}, "
+                f"on the disk that this node shares with {event.via}"
+            )
         case events.ArtifactCompleted():
             return f"{_version(event)} is here, {bytes_text(event.size)}: {event.path}"
-        case events.ArtifactExpired() if event.undo_to:
+        case events.ArtifactExpired() if event.undo_to and not is_batch_key(event.artifact):
             kind, _, rest = event.artifact.partition("/")
             origin, _, name = rest.partition("/")
             command = rollback_command(kind, origin, name, event.undo_to)

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ringgossip._base.batch_text import reword_batches
 from ringgossip._base.text import printable, printable_lines
 from ringgossip.errors import OperationFailed
 
@@ -23,17 +24,27 @@ def encoding_error(error: UnicodeEncodeError) -> OperationFailed:
     )
 
 
-def emit(data: Mapping[str, Any], as_json: bool, human: Callable[[], str], *, is_file: bool = False) -> None:
+def emit(
+    data: Mapping[str, Any],
+    as_json: bool,
+    human: Callable[[], str],
+    *,
+    is_file: bool = False,
+    keeps_keys: bool = False,
+) -> None:
     """Print `data` as one JSON object, or the text that `human` returns.
 
-    Unprintable characters in the text are escaped, unless `is_file` marks it as input for programs.
+    Unprintable characters in the text are escaped, unless `is_file` marks it as input for programs. The keys
+    of a queue's batches are reworded, unless `keeps_keys` says that the user has asked for identifiers.
     """
     if as_json:
         print(json.dumps(data, indent=2, default=str))
     elif is_file:
         _print_exactly(human())
-    else:
+    elif keeps_keys:
         print(printable_lines(human()))
+    else:
+        print(printable_lines(reword_batches(human())))
 
 
 def _print_exactly(text: str) -> None:
@@ -65,7 +76,7 @@ def print_paths(paths: Sequence[str]) -> None:
 
 def say(text: str) -> None:
     """Print a line and flush it, so that it also reaches a pipe immediately."""
-    print(printable_lines(text), flush=True)
+    print(printable_lines(reword_batches(text)), flush=True)
 
 
 def print_json(data: Mapping[str, Any]) -> None:
@@ -75,7 +86,7 @@ def print_json(data: Mapping[str, Any]) -> None:
 
 def note(text: str) -> None:
     """Print a message for the user to standard error."""
-    print(printable_lines(text), file=sys.stderr, flush=True)
+    print(printable_lines(reword_batches(text)), file=sys.stderr, flush=True)
 
 
 def table(
@@ -83,14 +94,17 @@ def table(
     rows: Sequence[Sequence[object]],
     right: Collection[str] = (),
     shorten: Mapping[str, Callable[[str, int], str]] | None = None,
+    keeps_keys: bool = False,
 ) -> str:
     """Format `rows` as a table under `head`; the columns named in `right` are right-aligned.
 
     Unprintable characters are escaped, since names may come from other machines. `shorten` maps a column to a
     function (cell, width) that shortens its cells when the table is wider than the terminal. Output to files
-    and pipes is not shortened.
+    and pipes is not shortened. `keeps_keys` is as for `emit`.
     """
     cells = [list(head), *([_cell(value) for value in row] for row in rows)]
+    if not keeps_keys:
+        cells = [list(map(reword_batches, row)) for row in cells]
     widths = [max(len(row[column]) for row in cells) for column in range(len(head))]
     terminal = shutil.get_terminal_size((0, 0)).columns
     for name, shorter in (shorten or {}).items():

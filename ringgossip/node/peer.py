@@ -96,7 +96,7 @@ class Peer:
         self.gc = publishing.gc
         self.expire = publishing.expire
 
-        syncing = SyncVerbs(engine, shares)
+        syncing = SyncVerbs(engine, shares, monitor.item_paths)
         self.sync = syncing.sync
         self.trigger_priority_sync = syncing.trigger_priority_sync
         self.hurry_downloads = syncing.hurry_downloads

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from ringgossip._base.batch_text import reword_batches
 from ringgossip._base.node_labels import short_labels, with_labels
 from ringgossip.collecting.faults import printable
 from ringgossip.config import PeerConfig
@@ -155,7 +156,7 @@ def queue_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
                 "artifact": view.artifact,
                 "version": view.sequence,
                 "size": view.size,
-                "reason": view.reason,
+                "reason": reword_batches(view.reason),
                 "next_try_seconds": view.seconds,
             }
             for view in first
@@ -342,9 +343,9 @@ def sync_result(report: SyncReport, request: SyncRequest) -> SyncResult:
         report.nodes,
         sum(row.size for row in report.moved),
         report.duration,
-        tuple(errors),
+        tuple(map(reword_batches, errors)),
         {
-            "message": _sentence(report, request, counts),
+            "message": reword_batches(_sentence(report, request, counts)),
             "counts": dict(counts),
             "items": [
                 {

@@ -4,7 +4,7 @@ A signal to a standalone peer and the end of an embedded one both come here befo
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -38,6 +38,7 @@ class Stopping:
         self._engine = engine
         self._syncing = syncing
         self._monitor = monitor
+        self._expand = monitor.item_paths.expand
         self._at_start = self._unsent_versions()
 
     async def hand_over(self, emit: Log = _log) -> list[str]:
@@ -66,11 +67,14 @@ class Stopping:
 
     async def _announce(self, seconds: float, emit: Log) -> None:
         await trio.sleep(_QUIET)
-        what = names_text(self._monitor.unsent.names()) or "its copies"
+        what = self._names_text(self._monitor.unsent.names()) or "its copies"
         emit(
             f"waiting up to {seconds:g} s for another node to confirm {what}; a second signal skips this",
             "info",
         )
+
+    def _names_text(self, names: Iterable[str]) -> str:
+        return names_text(self._expand(sorted(names)))
 
     def _unsent_versions(self) -> set[Record]:
         query = self._engine.core.query
@@ -95,7 +99,7 @@ class Stopping:
         name = self._engine.core.name
         if for_others := {artifact for artifact in bare if artifact.split("/")[1] != name}:
             bare -= for_others
-            what = names_text(sorted(for_others))
+            what = self._names_text(for_others)
             emit(
                 f"leaving, and no node that stays has confirmed a copy of {what}: keep {config.data}",
                 "warning",
@@ -103,7 +107,7 @@ class Stopping:
         changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
         if changed:
             emit(
-                f"leaving with the changed last copy of {names_text(changed)}: copy it yourself",
+                f"leaving with the changed last copy of {self._names_text(changed)}: copy it yourself",
                 "warning",
             )
         if in_doubt := self._syncing.games_in_doubt():
@@ -119,18 +123,21 @@ class Stopping:
             left |= bare
         if left:
             keep = f"{config.data} and the original files"
-            what = f"the last state of {names_text(sorted(left))}"
+            what = f"the last state of {self._names_text(left)}"
             emit(f"leaving, and no other node holds {what}: keep {keep}", "warning")
         if sent := sorted(bare - left):  # This is normal when a whole cluster stops.
             why = "they are busy, gone or leaving too"
             emit(
-                f"leaving before the nodes that received {names_text(sent)} have confirmed them: {why}",
+                f"leaving before the nodes that received {self._names_text(sent)} have confirmed them: {why}",
                 "info",
             )
         if few := [
-            f"{one['artifact']} ({one['copies']} of {one['wanted']})" for one in below if one["copies"]
+            f"{name} ({short['copies']} of {short['wanted']})"
+            for short in below
+            if short["copies"]
+            for name in self._expand([short["artifact"]])
         ]:
             lacks_possible_copies = bool(self._engine.core.query.shortage_ages(trio.current_time()))
             level = "warning" if lacks_possible_copies else "info"
             emit(f"leaving with too few copies elsewhere of {names_text(few)}", level)
-        return sorted({*left, *bare, *unpublished, *unknown, *for_others, *changed})
+        return sorted(self._expand({*left, *bare, *unpublished, *unknown, *for_others, *changed}))

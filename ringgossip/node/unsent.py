@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 import trio
 
-from ringgossip._base.text import names_text, quoted, seconds_text
+from ringgossip._base.batch_text import explain_advice
+from ringgossip._base.text import names_text, seconds_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
@@ -131,7 +132,7 @@ class UnsentData:
             key = self._key(change)
             if any(self._query.is_pulled(record.root) for record in self._query.claimed_versions(key)):
                 return "it is still being sent", "if this lasts, check the link and `bandwidth:`"
-            return "no node is downloading it", f"`ringgossip explain {quoted(key.text)} NODE` says why"
+            return "no node is downloading it", explain_advice(key.text)
         seen = folder.settling.seen[change.name]
         if slow := self._engine.store.snapshots.why_slow(folder.share.folder / change.name):
             return slow

@@ -17,6 +17,7 @@ from enum import Enum
 from typing import Any
 
 from ringgossip import errors
+from ringgossip._base.batch_text import reword_batches
 from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError
 
 MAX_REQUEST = 64 * 1024
@@ -84,7 +85,7 @@ def pack_error(error: RinggossipError) -> dict[str, str]:
     kind = type(error)
     while getattr(errors, kind.__name__, None) is not kind:
         kind = kind.__mro__[1]
-    return {"kind": kind.__name__, "text": str(error)}
+    return {"kind": kind.__name__, "text": reword_batches(str(error))}
 
 
 def unpack_error(packed: Mapping[str, Any]) -> RinggossipError:

@@ -155,3 +155,16 @@ def test_wrong_options_are_refused_in_one_line(
     assert main(["wait", "rollouts", *options.split(), "--data", str(tmp_path)]) == 2
     [line] = capsys.readouterr().err.splitlines()
     assert message in line
+
+
+@pytest.mark.slow
+def test_artifacts_lists_a_batch_by_the_key_that_explain_takes(
+    queue: Queue, capsys: pytest.CaptureFixture[str]
+) -> None:
+    queue.send("listed.bin")
+    data = ["--data", str(queue.trainer.data)]
+    assert main(["artifacts", "rollouts", *data]) == 0
+    key = capsys.readouterr().out.splitlines()[-1].split()[0]
+    assert key.startswith("rollouts/w/outbox.ringgossip/w/")
+    assert main(["explain", key, "t", *data]) == 0
+    assert "outbox.ringgossip" not in capsys.readouterr().out

@@ -27,6 +27,7 @@ from ringgossip.node.event_listeners import EventQueue, Selects
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
+from ringgossip.node.item_paths import ItemPaths
 from ringgossip.node.monitoring.artifact_counts import ArtifactCounts
 from ringgossip.node.monitoring.disk_forecast import DiskForecast, with_disk_advice
 from ringgossip.node.monitoring.file_names import FileNames
@@ -75,6 +76,7 @@ class Monitor:
         self._collector = collector
         self.skipped = shares.skipped
         self.deliveries = deliveries
+        self.item_paths = ItemPaths(engine, shares, deliveries)
         self.first_contact = FirstContact(engine)
         self.unsent = UnsentData(engine, shares)
         self.lag = NodeLag(engine, self.unsent)
@@ -263,7 +265,12 @@ class Monitor:
             text = f"{spent}: only critical artifacts are uploaded"
             found.append(problem("budget_spent", text, "wait, or raise `budget:` and send SIGHUP"))
         found += lost_artifacts(core.query, now)
-        return list(map(self.gone.with_advice, found))
+        return [self._with_items(self.gone.with_advice(raw)) for raw in found]
+
+    def _with_items(self, found: Problem) -> Problem:
+        """Return a problem that names items instead of the keys of their batches."""
+        reword = self.item_paths.reword
+        return found._replace(text=reword(found.text), remedy=reword(found.remedy))
 
     def report(self) -> None:
         """Give the core the problems and figures that other members show for this node."""

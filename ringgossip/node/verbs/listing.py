@@ -5,6 +5,7 @@ from typing import Any
 
 import trio
 
+from ringgossip._base.batch_text import reword_batches
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.node.collecting import Collector
@@ -105,4 +106,4 @@ class ListingVerbs:
         peers = [peer for name in others if (peer := core.query.peer_named(name)) is not None]
         routes = [text for peer in peers if (text := route_text(links.current(peer)))]
         sentence = " ".join([answer.sentence, *routes[:_MAX_ROUTES]])
-        return Explanation.read(answer | {"sentence": sentence})
+        return Explanation.read(answer | {"sentence": reword_batches(sentence)})

@@ -19,6 +19,7 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
 from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
+from ringgossip.node.item_paths import ItemPaths
 from ringgossip.node.results import drain_result, sync_result
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.unindexed import held_without_name, unindexed_last_copies
@@ -36,9 +37,10 @@ _ROTATION_POLL = 0.05
 class SyncVerbs:
     """Passes these requests to the core, and waits for its reports."""
 
-    def __init__(self, engine: Engine, shares: Shares) -> None:
+    def __init__(self, engine: Engine, shares: Shares, item_paths: ItemPaths) -> None:
         self._engine = engine
         self._shares = shares
+        self._item_paths = item_paths
 
     async def sync(
         self,
@@ -138,7 +140,18 @@ class SyncVerbs:
     async def drain(self, deadline: float | None = None) -> DrainResult:
         """Publish what is pending in shared folders, and copy what only this node holds to others."""
         seconds = (self._engine.config.drain_seconds or DRAIN_SECONDS) if deadline is None else deadline
-        return await self.run_drain(require_positive(seconds, "deadline"))
+        return self._with_items(await self.run_drain(require_positive(seconds, "deadline")))
+
+    def _with_items(self, result: DrainResult) -> DrainResult:
+        """Return a drain's result with the paths of the items that a user must save, instead of batches."""
+        expand = self._item_paths.expand
+        below = [short | {"artifact": name} for short in result.below for name in expand([short["artifact"]])]
+        lists = {
+            "below": below,
+            "unpublished": expand(result.unpublished),
+            "not_covered": expand(result.not_covered),
+        }
+        return DrainResult.read(result | lists)
 
     async def flush(self, seconds: float) -> None:
         """Publish what is finished in the shared folders, without a drain."""

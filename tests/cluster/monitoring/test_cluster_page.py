@@ -63,6 +63,21 @@ def test_download_without_a_rate_is_stalled_only_without_a_source(browser: Brows
     assert shown == ["waiting", "stalled"]
 
 
+def test_page_describes_a_batch_instead_of_showing_its_key(browser: Browser, cluster: Cluster) -> None:
+    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    cluster.node("watcher", status=address).start()
+    open_page(browser, address)
+    shown = browser.run("""
+        const name = "outbox.ringgossip/w/3", artifact = `rollouts/w/${name}`;
+        const transfer = {artifact, from: ["w"], to: "t", done: 1, total: 2, bytes_per_second: 1};
+        showTransfers({transfers: [transfer], nodes: []});
+        const batch = {kind: "rollouts", origin: "w", name, sequence: 1, size: 2, holders: ["w"]};
+        showFound({artifacts: [batch], count: 1, bytes: 2});
+        return ["transfers", "artifacts"].map(id => byId(id).querySelector("tbody th").textContent);
+    """)
+    assert shown == ["a batch of rollouts from w"] * 2
+
+
 def test_page_shows_an_artifact_arrive_and_a_peer_die(
     browser: Browser, cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -23,8 +23,9 @@ from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
+from ringgossip._base.batch_text import explain_advice
 from ringgossip._base.passes import Survey, rest_after
-from ringgossip._base.text import names_text, quoted
+from ringgossip._base.text import names_text
 from ringgossip.config.settings import DEFAULT_COPIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
@@ -440,7 +441,7 @@ class Repair:
         else:
             subject = f"{artifact} and {len(alone) - 1} more have"
         text = f"{subject} had no other copy for {seconds / 60:.0f} min although a member could hold one"
-        return [problem("no_other_copy", text, f"`ringgossip explain {quoted(artifact)} NODE` says why")]
+        return [problem("no_other_copy", text, explain_advice(artifact))]
 
     def _cluster_size_problems(self) -> list[Problem]:
         """Return a problem if some kinds should have more copies than the cluster can hold."""
