@@ -16,7 +16,7 @@ _MARKER: Final = "/outbox.ringgossip/"
 # A key with an optional `@VERSION`. One that is the end of a longer path is a file in a data folder.
 _KEY: Final = r"(?<![\w./-])[\w-]+/[\w.-]+/outbox\.ringgossip/[\w.-]+/[0-9]+(?:@[0-9]+)?(?![\w/-]|\.\w)"
 _KEYS: Final = rf"{_KEY}(?:(?:, | and ){_KEY})*"
-_COMMAND: Final = r"`ringgossip [^`\n]*`"
+_COMMAND: Final = r"`ringgossip\b[^`\n]*`"
 _MAX_PATHS: Final = 3
 
 
