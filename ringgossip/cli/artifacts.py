@@ -477,8 +477,7 @@ def _not_covered_text(result: dict[str, Any]) -> str:
 
 def _kind_of(short: Mapping[str, Any]) -> str:
     """Return the kind of a row of `below`; empty for a queue's items, which have paths instead of keys."""
-    kind, slash, _ = str(short["artifact"]).partition("/")
-    return kind if slash else ""
+    return str(short["artifact"]).partition("/")[0]
 
 
 def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:

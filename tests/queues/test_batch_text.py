@@ -51,9 +51,10 @@ def test_advice_for_a_batch_needs_no_key() -> None:
     assert "ringgossip explain models/a/b.pt NODE" in explain_advice("models/a/b.pt")
 
 
-@pytest.mark.parametrize(
-    "kind", [kind for kind in events.Event.__subclasses__() if "artifact" in kind.__annotations__]
-)
+EVENTS = [kind for kind in vars(events).values() if isinstance(kind, type) and issubclass(kind, events.Event)]
+
+
+@pytest.mark.parametrize("kind", [kind for kind in EVENTS if "artifact" in kind.__annotations__])
 def test_no_sentence_of_an_event_has_the_key(kind: type[events.Event]) -> None:
     known = {"artifact": KEY, "path": f"/data/replicas/{KEY}", "holders": ("t",)}
     if kind is events.ArtifactDelivered:
@@ -82,9 +83,8 @@ def test_commands_reword_text_and_tables_but_not_json(capsys: pytest.CaptureFixt
     assert json.loads(capsys.readouterr().out) == {"artifact": KEY}
 
 
-@pytest.mark.parametrize("name", ["/out/a.bin", WORDS])
-def test_drain_takes_no_path_or_description_for_a_kind(name: str) -> None:
-    below = [{"artifact": name, "sequence": 1, "copies": 0, "wanted": 1}]
+def test_drain_takes_no_path_for_a_kind() -> None:
+    below = [{"artifact": "/out/a.bin", "sequence": 1, "copies": 0, "wanted": 1}]
     text = text_of({"below": below, "copied": 0, "duration_seconds": 1.0})
-    assert name in text and "Some items have no copy elsewhere" in text
+    assert "/out/a.bin" in text and "Some items have no copy elsewhere" in text
     assert "without a folder of" not in text

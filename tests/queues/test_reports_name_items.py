@@ -62,11 +62,13 @@ async def test_stop_of_the_last_trainer_lists_only_untaken_items(start, w, t):
 
 
 @pair
-async def test_batch_with_unknown_items_still_fails_a_stop(start, w, t):
+async def test_batch_with_unknown_items_still_fails_a_drain_and_a_stop(start, w, t):
     await strand(w, t, "a.bin")
     [outbox] = w.peer.monitor._shares.outboxes
     with patch.object(outbox, "untaken", return_value=[]):
+        result = await w.peer.drain(5)
         left_behind, _ = await stop(w)
+    assert [short["artifact"] for short in result.below] == [w.peer.artifacts("rollouts")[0].text]
     assert left_behind == ["a batch of rollouts from w"]
 
 

@@ -145,7 +145,11 @@ class SyncVerbs:
     def _with_items(self, result: DrainResult) -> DrainResult:
         """Return a drain's result with the paths of the items that a user must save, instead of batches."""
         expand = self._item_paths.expand
-        below = [short | {"artifact": name} for short in result.below for name in expand([short["artifact"]])]
+        below = []
+        for short in result.below:
+            # A batch whose items we do not know keeps its key, so that the report can name its kind.
+            names = self._item_paths.untaken(short["artifact"]) or [short["artifact"]]
+            below += [short | {"artifact": name} for name in names]
         lists = {
             "below": below,
             "unpublished": expand(result.unpublished),
