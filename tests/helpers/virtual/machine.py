@@ -26,7 +26,7 @@ from tests.helpers.virtual.disks import default_limits
 from tests.helpers.virtual.files import JOURNALS, bytes_in, labels_in
 from tests.helpers.virtual.history import History
 from tests.helpers.virtual.programs import Programs
-from tests.helpers.virtual.virtual_time import Jobs
+from tests.helpers.virtual.virtual_time import OWN_CLOCK, Jobs, WallClock
 
 KINDS = ("models", "games", "files", "logs")
 _STARTED = trio.lowlevel.RunVar[list["Machine"]]("started machines")
@@ -76,6 +76,7 @@ class Machine:
         self.settings.pop("command", None)
         self.is_on_volume = self.settings.pop("volume", False)
         history.reached["on a network volume"] += self.is_on_volume
+        self.clock = WallClock(self.settings.pop("clock", 0.0))
         self.node = self.name  # A token gives the node another name than its machine's.
         self.disk = top / self.name
         self.data, self.work, self.inbox = (self.disk / name for name in ("data", "work", "in"))
@@ -181,6 +182,7 @@ class Machine:
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the peer until `stop` is called."""
+        OWN_CLOCK.set(self.clock)
         for kind in KINDS:
             (self.work / kind).mkdir(parents=True, exist_ok=True)
         if not self.data.exists():

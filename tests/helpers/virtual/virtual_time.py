@@ -6,6 +6,8 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from threading import Condition, get_ident
@@ -25,6 +27,19 @@ _POLLING = ("look", "chores")  # These pools have most jobs, so they get a task 
 _THREAD_POLL = 0.1  # real seconds after which a waiting thread reads the clock again
 
 
+@dataclass
+class WallClock:
+    """One machine's wall clock. A task reads the one in `OWN_CLOCK`, which its children and jobs inherit.
+
+    A thread that a store starts by itself has no such context, and reads the right time.
+    """
+
+    error: float = 0.0  # seconds that it is ahead
+
+
+OWN_CLOCK = ContextVar[WallClock | None]("own clock", default=None)
+
+
 class _VirtualClock(clock.Clock, trio.abc.Clock, trio.abc.Instrument):
     """The clock of both trio and the peers. Unlike trio's `MockClock`, it stands while a thread works."""
 
@@ -39,7 +54,8 @@ class _VirtualClock(clock.Clock, trio.abc.Clock, trio.abc.Instrument):
     current_time = monotonic
 
     def wall_time(self) -> float:
-        return self._start + self._now
+        own = OWN_CLOCK.get()
+        return self._start + self._now + (own.error if own else 0.0)
 
     def wait(self, condition: Condition, seconds: float) -> None:
         condition.wait(min(seconds, _THREAD_POLL))
@@ -127,6 +143,7 @@ class Jobs:
         self._closed = False
         self._is_frozen = False
         self._in_thread = trio.Lock()
+        self._context = copy_context()  # with the machine's clock
 
     def __call__(self, pool: str, job: Callable[[], None]) -> None:
         if self._closed:
@@ -141,7 +158,7 @@ class Jobs:
             job()
         else:
             self._queues[pool] = deque([job])
-            trio.lowlevel.spawn_system_task(self._work, pool, delay)
+            trio.lowlevel.spawn_system_task(self._work, pool, delay, context=self._context.copy())
 
     def _draw_delay(self, pool: str) -> float:
         delay = self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP))
