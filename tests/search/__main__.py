@@ -2,6 +2,7 @@
 
     python -m tests.search gate
     python -m tests.search 1..1000 --jobs 2
+    python -m tests.search 1..300 --queues --jobs 2
     python -m tests.search 17 --shrink > story.yaml
     python -m tests.search story.yaml --verbose
 
@@ -36,7 +37,8 @@ from tests.helpers.virtual.programs import ACCIDENTS, ROTATIONS
 from tests.search.drawing import draw
 from tests.search.fixed import FIXED, RUNS
 from tests.search.playing import Play
-from tests.search.queues import QueueSteps
+from tests.search.queue_steps import QueueSteps
+from tests.search.queues import QUEUE_SITUATIONS, draw_queue
 from tests.search.seeding import fix_order_of_sets
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
@@ -125,7 +127,7 @@ def _try(options: argparse.Namespace, end: float, source: int | Path) -> set[str
     if time.time() > end:
         return set()
     if isinstance(source, int):
-        story, seed = draw(source), source
+        story, seed = (draw_queue if options.queues else draw)(source), source
     else:
         story, seed = yaml.safe_load(source.read_text()), int(header_of(source).get("seed", 0))
     findings, reached = play(story := {"faults": []} | story, seed)
@@ -178,11 +180,13 @@ def _sources(text: str) -> list[int | Path]:
     return list(range(int(first), int(last or first) + 1))
 
 
-def summarize(counts: Counter[str], max_misgrouped: float = math.inf) -> int:
+def summarize(
+    counts: Counter[str], max_misgrouped: float = math.inf, situations: tuple[str, ...] = SITUATIONS
+) -> int:
     """Print in how many stories each situation arose; return the exit code."""
-    for name in SITUATIONS:
+    for name in situations:
         print(f"# {counts[name]:5} {name}")
-    unreached = [name for name in SITUATIONS if not counts[name] and counts["played"] >= LONG_RUN]
+    unreached = [name for name in situations if not counts[name] and counts["played"] >= LONG_RUN]
     has_risen = counts["misgrouped"] > max_misgrouped
     print(
         f"# {counts['played']} stories, {counts['failed']} failed",
@@ -201,6 +205,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "stories", nargs="+", type=_sources, help="SEED, FIRST..LAST, a story's file, `gate` or `release`"
     )
+    parser.add_argument("--queues", action="store_true", help="draw only stories of a queue")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--seconds", type=float, default=math.inf, help="begin no story after this time")
     parser.add_argument(
@@ -222,7 +227,8 @@ def main(arguments: list[str]) -> int:
     limits = (fixed.max_misgrouped for fixed in FIXED.values() if fixed.passing() == sources)
     limit = next(limits, math.inf)
     discount_races(dict(zip(sources, results, strict=True)), limit, attempt)
-    return summarize(Counter(name for reached in results for name in reached), limit)
+    counts = Counter(name for reached in results for name in reached)
+    return summarize(counts, limit, QUEUE_SITUATIONS if options.queues else SITUATIONS)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,9 @@
 import logging
 import tempfile
 import traceback
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from random import Random
 from unittest.mock import patch
@@ -23,13 +25,16 @@ from tests.helpers.virtual.files import MEMORY
 from tests.helpers.virtual.history import Finding, History
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.programs import ACCIDENTS
+from tests.helpers.virtual.queues import folder, is_worker
 from tests.helpers.virtual.quiet import is_busy
 from tests.search.commits import CommitOracle
 from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.going_back import EarlierModels
 from tests.search.hosts import HostOracle
 from tests.search.oracle import Oracle
-from tests.search.queues import QueueOracle, QueueSteps
+from tests.search.queue_oracle import QueueOracle
+from tests.search.queue_programs import QueuePrograms
+from tests.search.queue_steps import QueueSteps
 from tests.search.replacements import ReplacementOracle
 from tests.search.reserves import LastCheckpoints
 from tests.search.seeding import seeded
@@ -55,6 +60,11 @@ def _counting_early_finishes(history: History) -> AbstractContextManager[object]
     return patch.object(EarlyFinish, "process_scan", counted)
 
 
+async def _on_own_clock(step: Callable[..., Awaitable[None]], machine: Machine, keys: Data) -> None:
+    virtual_time.OWN_CLOCK.set(machine.clock)
+    await step(machine, keys)
+
+
 class Play(logging.Handler):
     """One run of a story. An exception that a peer logs is a finding too."""
 
@@ -66,6 +76,7 @@ class Play(logging.Handler):
         self.lines: list[str] = []  # what was logged
         self._seed, self._random = seed, Random(seed)
         self._findings = self.history.findings
+        self._queue = QueuePrograms(self.history)
 
     def emit(self, record: logging.LogRecord) -> None:
         self.lines.append(f"{monotonic():7.2f} {record.getMessage()}")
@@ -111,19 +122,20 @@ class Play(logging.Handler):
                 self._findings.append(Finding("exception", "", "", traceback.format_exc()))
             finally:
                 log.removeHandler(self)
+                self._queue.close()
                 for machine in machines:
                     machine.ports.close()
                     machine.programs.recorders.close()
         return list({(one.fault, one.name, one.is_guess): one for one in reversed(self._findings)}.values())
 
-    def _oracle_class(self) -> type[Oracle]:
+    def _oracle_class(self) -> Callable[[list[Machine], Path, History], Oracle]:
         words = {word for step in self.story["workload"] for word in step}
         if "commit" in words:
             return CommitOracle
         if "save_series" in words:
             return SeriesOracle
-        if "send" in words:
-            return QueueOracle
+        if words & {"send", "send_lines", "send_folder"}:
+            return partial(QueueOracle, programs=self._queue)
         if "record" in words:
             return ReplacementOracle
         if any(isinstance(host, ImportedMachine) for host in self._machines.values()):
@@ -146,17 +158,19 @@ class Play(logging.Handler):
             for machine in self._machines.values():
                 if type(machine) in (Machine, ImportedMachine):  # The others have only their token.
                     machine.settings["seeds"] = [str(one.ports.address) for one in self._machines.values()]
+                if is_worker(machine):
+                    folder(machine).mkdir(parents=True)
                 if machine.name not in latecomers:
                     await peers.start(machine.run)
             peers.start_soon(self._read)
-            steps = QueueSteps(self._machines, self._bucket, self._disks, self.history, peers)
+            steps = QueueSteps(self._machines, self._bucket, self._disks, self.history, peers, self._queue)
             async with trio.open_nursery() as users:
                 for word, keys in sorted(script, key=lambda step: step[1]["at"]):
                     await trio.sleep_until(max(keys["at"], trio.current_time() + 0.001))
                     log.info("step: %s %s", word, keys)
                     for machine in self._machines.values():
                         if keys["by"] in (machine.name, "all"):
-                            users.start_soon(getattr(steps, word), machine, keys)
+                            users.start_soon(_on_own_clock, getattr(steps, word), machine, keys)
             await self._await_rest()
             self._findings += await self._earlier_models.check(self._oracle.living)
             for machine in self._oracle.living:

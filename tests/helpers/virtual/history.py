@@ -1,7 +1,7 @@
 """What the users of a story know: what they wrote, what they ended, and what commands vouched for."""
 
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
@@ -88,8 +88,6 @@ class History:
         self.commits: list[dict[str, bytes]] = [{}]  # the trainer's folder at each call of `commit`
         self.last_returned = 0  # the last of them that has succeeded
         self.unnoticed: set[str] = set()  # deleted before a start, and after the last such commit
-        self.sent: list[str] = []  # what each item of a queue holds
-        self.consumed: defaultdict[str, list[str]] = defaultdict(list)  # the same, by trainer
         self.findings: list[Finding] = []
         self.reached: Counter[str] = Counter()
 

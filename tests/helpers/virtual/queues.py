@@ -10,6 +10,14 @@ WORKER = {"share": [{"kind": "rollouts", "outbox": True}]}
 TRAINER = {"deliver": [INBOX]}
 
 
+def is_worker(machine: Machine) -> bool:
+    return any(entry.get("outbox") for entry in machine.settings.get("share", ()))
+
+
+def is_trainer(machine: Machine) -> bool:
+    return machine.delivers(INBOX["kind"])
+
+
 def folder(machine: Machine) -> Path:
     return (machine.work if machine.settings.get("share") else machine.inbox) / "rollouts"
 
