@@ -99,8 +99,8 @@ class QueuePrograms:
             self.items[label] = Item(worker.name, {name}, {"": text}, trio.current_time())
             put(worker, name, text)
 
-    def write_folder(self, worker: Machine, count: int, *, is_nested: bool, is_built_inside: bool) -> None:
-        """Build a folder of `count` files under a temporary name, and rename it into place."""
+    def write_folder(self, worker: Machine, count: int, *, is_nested: bool, is_built_inside: bool) -> str:
+        """Build a folder of `count` files under a temporary name, rename it in, and return its name."""
         label, name = f"<folder-{len(self.items)}>", f"{_EPISODE}{len(self.items)}"
         parents = ("frames/left/", "", "frames/") if is_nested else ("",)
         files = {f"{parents[n % len(parents)]}{n}.bin": f"{label} {n}" for n in range(count)}
@@ -114,6 +114,7 @@ class QueuePrograms:
         temporary.rename(folder(worker) / name)
         self.folders[name] = label
         self.items[label] = Item(worker.name, {name}, files, trio.current_time(), worker.peer is None)
+        return name
 
     def write_lines(self, worker: Machine, name: str, count: int, *, hold: bool, half: bool) -> None:
         """Complete the last line, and append `count` more. With `half`, the last of them stays incomplete."""

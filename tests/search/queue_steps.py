@@ -12,7 +12,7 @@ from tests.helpers.virtual.disks import SmallDisks, default_limits
 from tests.helpers.virtual.files import content, files_in
 from tests.helpers.virtual.history import Finding, History
 from tests.helpers.virtual.machine import Machine
-from tests.helpers.virtual.queues import is_trainer, is_worker
+from tests.helpers.virtual.queues import folder, is_trainer, is_worker
 from tests.search.queue_programs import LABEL, QueuePrograms, entries
 from tests.search.replacements import ReplacementSteps
 
@@ -21,6 +21,7 @@ BATCH_DAMAGE = ("flip", "flip last", "truncate", "delete")
 LEDGER_DAMAGE = ("overwrite", "truncate", "delete")  # SQLite cannot notice every flipped byte.
 _SETTLING = 6  # seconds in which a peer that stops may not have noted a folder's rename
 _POLL = 0.5
+_WATCHING = 8  # seconds in which a folder arrives, unless a fault delays it
 _IN_FLIGHT = 2  # seconds in which an inbox may still place what it began before its disk filled
 _ROUNDING = 64 * 1024  # Folders and the last blocks of files take room that no item's size shows.
 
@@ -79,12 +80,26 @@ class QueueSteps(ReplacementSteps):
     async def send_folder(self, machine: Machine, keys: Data) -> None:
         """Rename a folder of `count` files into the outbox. It may be `nested`, and built `inside`."""
         self._reached["folder sent while the peer was down"] += machine.peer is None
-        self._programs.write_folder(
+        name = self._programs.write_folder(
             machine,
             keys["count"],
             is_nested=keys.get("nested", False),
             is_built_inside=keys.get("inside", False),
         )
+        async with trio.open_nursery() as trainers:
+            for trainer in filter(is_trainer, self._machines.values()):
+                if trainer.peer is not None:
+                    trainers.start_soon(self._await_folder, trainer, folder(trainer) / machine.node / name)
+
+    async def _await_folder(self, trainer: Machine, path: Path) -> None:
+        """Check a folder as soon as it appears. The oracle polls only once a second."""
+        taken, label = self._programs.inboxes[trainer.name].taken, self._programs.folders[path.name]
+        with trio.move_on_after(_WATCHING):
+            while label not in taken:
+                if path.exists():
+                    self._programs.is_whole(trainer, path)
+                    return
+                await trio.sleep(0.05)
 
     async def consume(self, machine: Machine, keys: Data) -> None:
         self._programs.take(machine, keys["every"], keys.get("how", "files"))
@@ -107,9 +122,11 @@ class QueueSteps(ReplacementSteps):
             machine.clock.error = keys["clock"]
         if is_worker(machine):
             has_ledger = any(machine.data.glob("queues/*")) and "ledger" not in keys
-            for label in self._programs.in_outbox(machine):
+            for name, label in self._programs.folders.items():
                 item = self._programs.items[label]
-                if not has_ledger or item.written_at > trio.current_time() - _SETTLING:
+                is_recent = item.written_at > trio.current_time() - _SETTLING
+                may_be_unknown = is_recent or machine.was_filled or not has_ledger
+                if may_be_unknown and (folder(machine) / name).exists():
                     item.may_leave_folder = True
         await super()._start(machine, keys)
 

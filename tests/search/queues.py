@@ -119,8 +119,9 @@ class _Drawing:
 
     def _add_files_and_kills(self) -> None:
         at = self._begin
-        for _ in range(self._random.randint(10, 30)):
-            self._add("send", at, self._choice(_WORKERS), count=self._choice((1, 1, 1, 5, 5, 70)))
+        for _ in range(self._random.randint(8, 20)):
+            count = 70 if self._chance(0.07) else self._choice((1, 1, 5))
+            self._add("send", at, self._choice(_WORKERS), count=count)
             if self._chance(0.6):
                 self._consume(at + self._choice((0.1, 0.5, 2)), self._choice(self._trainers))
             if self._chance(0.2):
@@ -146,7 +147,7 @@ class _Drawing:
 
     def _add_folders(self) -> None:
         counts = [self._choice((1, 3, 3)) for _ in range(self._random.randint(2, 6))]
-        if self._chance(0.35):
+        if self._chance(0.25):
             counts.append(300)
         for count in counts:
             at, how = self._moment(), {"nested": self._chance(0.5), "inside": self._chance(0.5)}
