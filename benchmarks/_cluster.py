@@ -72,6 +72,19 @@ def io_bytes(pid: int) -> tuple[int, int]:
     return read, written
 
 
+def disk_write_bytes(pid: int) -> int:
+    """Return the bytes that a process and its descendants have caused to be written to a disk.
+
+    Unlike `io_bytes`, this leaves out sockets, counts whole pages, and stays 0 on tmpfs.
+    """
+    written = 0
+    for member in family(pid):
+        with contextlib.suppress(OSError):
+            counts = dict(line.split(": ") for line in Path(f"/proc/{member}/io").read_text().splitlines())
+            written += int(counts["write_bytes"])
+    return written
+
+
 def peak_bytes(pid: int) -> int:
     """Return the peak resident set size of a process."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
