@@ -27,6 +27,7 @@ from ringgossip._base import clock
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import Descent, descent
+from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, unpack_record
 from ringgossip.errors import ArtifactRefused, PeerGone, StoreError
 from ringgossip.folders.sharing.reading import Reading
@@ -163,9 +164,7 @@ class Departures:
             self._give_up(msgspec.structs.replace(self._entry(change, blind_spot), is_in_doubt=True))
 
     def _entry(self, change: Change, obstacle: str) -> UnsentFile:
-        # Without a hold, an attempt may have published the next file of this name already.
-        has_next_file = change.file.main is None and change.name in self.files.found
-        version = change.file.version if has_next_file else self._listed(change.name)
+        version = self._listed(change.name) if self._is_listed_its_own(change) else change.file.version
         return UnsentFile(
             os.fsencode(self._folder / change.name),
             change.state._replace(inode=change.file.inode).pack(),
@@ -173,6 +172,15 @@ class Departures:
             moved_to=os.fsencode(change.moved_to or ""),
             version=b"" if version is None else version.packed,
         )
+
+    def _is_listed_its_own(self, change: Change) -> bool:
+        """Without a hold, an attempt may have published the next file of this name already."""
+        if change.file.main is not None or change.name not in self.files.found:
+            return True
+        seen, listed = self._settling.seen.get(change.name), self._listed(change.name)
+        if seen is None or listed is None or seen.done != change.file.done:
+            return False
+        return seen.content == Target.of(listed.kind, listed.name, listed.root.hex())
 
     def _give_up(self, entry: UnsentFile) -> None:
         self._unsent.add(entry)

@@ -65,7 +65,7 @@ async def test_drain_fails_until_a_file_that_cannot_be_followed_is_back(start: S
         await next_tick()
         moved = play(a).rename(a.work / "one.db")
         assert not (await a.peer.drain(30)).complete
-        assert "perhaps with unsent games" in problems(a)["games_in_doubt"]
+        assert "before the last changes were published" in problems(a)["not_published"]
 
         moved.rename(path)
         assert (await a.peer.drain(30)).complete
