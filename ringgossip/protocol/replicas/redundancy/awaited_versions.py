@@ -9,7 +9,7 @@ then overwrite version 8. So version 8 is *awaited* for as long as repair would 
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from ringgossip._base.text import seconds_text
+from ringgossip._base.text import quoted, seconds_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
@@ -33,7 +33,7 @@ class Awaited(NamedTuple):
         return (
             f"version {self.record.sequence} of {self.record.key.text} is only on {self.holder}, which is "
             f"away, and is awaited for another {seconds_text(self.until - now)}; start that node, or give "
-            f"the version up with `ringgossip wait {self.record.kind} --all --delivered --set-aside`"
+            f"the version up with `ringgossip wait {quoted(self.record.kind)} --all --delivered --set-aside`"
         )
 
 
