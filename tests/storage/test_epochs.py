@@ -25,6 +25,7 @@ from ringgossip.storage.snapshots.samples import (
 from ringgossip.storage.store import Store
 from tests.helpers.collected import make
 from tests.helpers.games import add_games, create_games_db, large_games
+from tests.helpers.old_formats import as_format_2
 from tests.helpers.stores import fill, manifest_of, publish, read_all, receive, record_of
 from tests.helpers.waiting import until
 from tests.storage.sql_scripts import fill_sql, run
@@ -295,7 +296,9 @@ def test_data_folder_without_samples_uses_its_snapshot(tmp_path: Path, is_held: 
         second = as_delta(store, path)
         if not is_held:
             store.drop(second, evicted=True)
-    run(tmp_path / "data/index.db", "DROP TABLE samples; UPDATE meta SET value = 2 WHERE key = 'format'")
+    with closing(sqlite3.connect(tmp_path / "data/index.db")) as index, index:
+        as_format_2(index)
+        index.execute("DROP TABLE samples")
     with Store.open(tmp_path / "data", changes_from=0, helper=Large) as store:
         assert not recreated(store, path)
         run(path, "INSERT INTO games VALUES(101, 'completed', 'y')")

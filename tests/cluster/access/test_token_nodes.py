@@ -91,16 +91,17 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
             everywhere((hub,), published.artifact)
     honest.stop()
     stolen.stop()
-    theirs = sorted(one.text for one in hub.client.artifacts())
+    until(lambda: len(hub.client.artifacts()) == 5, "the hub's artifact with the games of the first epoch")
+    theirs = sorted(one.text for one in hub.client.artifacts() if one.origin != hub.name)
     hub.client.publish("models", model(tmp_path, "best.pth"))
     for words in (["revoke", cluster.authority], ["retire", tmp_path, "--node"]):
         hidden = command(*words, token["name"], "--dry-run", "--data", hub.data)["hidden"]
         assert [one["artifact"] for one in hidden] == theirs
-    assert len(hub.client.artifacts("games")) == 4
+    assert len(hub.client.artifacts("games")) == 5
 
     if not has_games:
         hub = cluster.node("admin", role="selfplay").start()
-        until(lambda: sum(bool(one.holders) for one in hub.client.artifacts("games")) == 4, "the catalog")
+        until(lambda: sum(bool(one.holders) for one in hub.client.artifacts("games")) == 5, "the catalog")
     with pytest.raises(UsageError, match="no node is named spot-typo"):
         KeptGames(tmp_path, token["name"], MAX_GENERATION, "spot-typo").prepare(hub.client)
     if has_games:  # A first run is interrupted just after the revocation.
@@ -114,7 +115,8 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
     script = script.replace("revoke ", f"revoke {cluster.authority} --data {hub.data} ")
     program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'
     subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
-    kept = hub.client.artifacts("games")
+    # That artifact is no longer delivered, but its signer ends it only later.
+    kept = [one for one in hub.client.artifacts("games") if ".earlier-" not in one.name]
     assert [one.origin for one in kept] == [hub.name] * 4
     assert not hub.client.status()["pinned"]
     assert all(honest.name in one.name and one.metadata["games_total"] == 1 for one in kept)

@@ -126,6 +126,7 @@ def test_status_names_the_dropped_column_of_a_predecessor(cluster: Cluster, tmp_
     for change in ("", "ALTER TABLE games DROP winner"):
         path = make(tmp_path / "a.db", [1, 2, 3], "", f"DROP TABLE game_moves; {change}")
         worker.client.publish("games", path, copies=1, timeout=TIMEOUT)
+    worker.kill()  # It would drop its own copy of the old file, and the holder's pledge would be the reason.
     until(lambda: "it has the column games.winner, which" in run(holder, "status"), "the reason")
     assert replica(holder, "a.db@1").exists()
 

@@ -185,7 +185,10 @@ def test_a_rebuild_includes_the_games_of_kept_versions(cluster: Cluster, tmp_pat
     shutil.rmtree(trainer.data / "collected")
     trainer.start()
     until(lambda: collected_ids(trainer) == {"g1", "g2", "g3"}, "all games again")
-    assert {game.artifact for game in trainer.client.collected("hex8", 2).since(3)} == {"a.db", "a.db@1"}
+    sources = {game.game_id: game.artifact for game in trainer.client.collected("hex8", 2).since(3)}
+    assert sources["g3"] == "a.db"
+    # A holder soon publishes the old file's games as an artifact of its own.
+    assert sources["g1"] == "a.db@1" or sources["g1"].startswith("a.earlier-")
 
 
 def test_any_board_is_collected_up_to_the_configured_limit(

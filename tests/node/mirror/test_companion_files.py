@@ -183,6 +183,7 @@ async def test_shards_advance_although_saves_outrun_the_link(run: Run) -> None:
 @on(a={"share": [MODELS | {"mirror": True}], "bandwidth": SLOW}, b={}, c={"deliver": [MODELS]})
 async def test_new_node_gets_the_last_whole_save_after_a_lost_upload(start: Start, a, b, c) -> None:
     await c.stop(cleanly=True)
+    c.settings["repair_after_seconds"] = 30  # Until then, `wait` expects the trainer back.
     for number, size in ((1, 100), (2, 2 * LARGE)):
         await save_pretrained(a.work / "models", number, 100, size)
         await until_quiet()

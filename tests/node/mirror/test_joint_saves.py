@@ -19,6 +19,7 @@ from tests.helpers.virtual.scenarios import MODELS, Start, on
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 FILES = MODEL, OPTIMIZER = ("last/model", "last/optimizer")
 PLAYER = {"deliver": [MODELS]}
+IMPATIENT = {"repair_after_seconds": 30}  # Until then, `wait` expects a lost trainer back.
 STUCK = 5000  # A file that is saved with this size is never downloaded.
 
 
@@ -78,7 +79,7 @@ async def test_files_change_together_and_keep_their_own_names(run: Run) -> None:
     assert steps(run.b) == [1, 2]
 
 
-@on(a=SPOT, b=PLAYER, c=SPOT, d={"deliver": [MODELS | {"match": MODEL}]})
+@on(a=SPOT, b=PLAYER | IMPATIENT, c=SPOT | IMPATIENT, d={"deliver": [MODELS | {"match": MODEL}]})
 async def test_lost_trainer_leaves_the_last_whole_save(start: Start, a, b, c, d) -> None:
     await c.stop()
     await lose_in_save(a, 3, reader=b)
@@ -93,7 +94,7 @@ async def test_lost_trainer_leaves_the_last_whole_save(start: Start, a, b, c, d)
     assert steps(b) == [4, 4] and not is_incomplete(b)
 
 
-@on(a=SPOT | {"retention": [MODELS | {"versions": 1}]}, b=PLAYER, c=PLAYER)
+@on(a=SPOT | {"retention": [MODELS | {"versions": 1}]}, b=PLAYER, c=PLAYER | IMPATIENT)
 async def test_without_any_whole_save_a_new_reader_gets_the_rest_and_a_warning(start: Start, a, b, c) -> None:
     await c.stop()
     await lose_in_save(a, 2, reader=b)

@@ -279,6 +279,7 @@ def test_newcomer_gets_the_last_whole_save_if_the_next_trainer_lost_half_of_its_
     @on(a=TRAINER, b=TRAINER | {"bandwidth": SLOW}, c={"deliver": [MODELS]}, d={"deliver": [MODELS]})
     async def story(start: Start, a, b, c, d) -> None:
         await d.stop()
+        d.settings["repair_after_seconds"] = 30  # Until then, `wait` expects the trainer back.
         for trainer, step, size in ((a, 1, 10), (a, 2, 10), (b, 3, 9_000_000)):
             for name, content in zip(names, (b"", Random(step).randbytes(size))):
                 await write(trainer.work / "models", name.format(step), b"%d " % step + content)

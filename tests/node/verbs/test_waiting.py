@@ -77,7 +77,7 @@ async def test_wait_settles_for_the_surviving_version_when_the_author_goes(
             await publish(alice, copies=1)
             await publish(alice, 20_000_000)
             await until_async(lambda: bob.artifacts()[0].sequence == 2)
-        async with peer("carol", bob.address, want=()) as carol:
+        async with peer("carol", bob.address, want=(), repair_after_seconds=1) as carol:
             found = await carol.wait_for("models", "model.bin", timeout=TIMEOUT)
             assert found.sequence == 1 and "no living node holds it" in found.warning
             assert len(found) == 13 and Artifact.read(found.as_dict()).warning == found.warning
