@@ -63,6 +63,7 @@ CODES: Final = {
     "folder_stalled": WARNING,
     "artifacts_lost": WARNING,
     "not_published": WARNING,
+    "items_wait": WARNING,
     "games_in_doubt": WARNING,
     "original_lost": WARNING,
     "save_in_doubt": WARNING,

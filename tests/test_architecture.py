@@ -37,7 +37,7 @@ FLOORS = (
     ("protocol",),
     ("folders",),
     ("net", "storage", "collecting", "bucket"),
-    ("api",),
+    ("api", "queues"),
     ("node", "simulation"),
     ("client", "service"),
     ("embedded",),
@@ -141,7 +141,7 @@ def floor_violations(module: Module) -> list[str]:
 
 
 def impure_imports(module: Module) -> list[str]:
-    if module.room not in PURE_ROOMS:
+    if module.room not in PURE_ROOMS and not module.name.startswith(f"ringgossip.{module.room}.rules"):
         return []
     allowed = next(
         (names for prefix, names in ALLOWED.items() if module.name.startswith(prefix)), frozenset()

@@ -45,7 +45,7 @@ from ringgossip.content.archive import (
     ArchiveSummary,
     entry_for,
 )
-from ringgossip.content.batches import is_batch, is_page
+from ringgossip.content.batches import is_batch, is_statement
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.known_certificates import Certificates
 from ringgossip.content.order import precedence
@@ -274,7 +274,7 @@ class Catalog:
 
     def is_permitted(self, record: Record) -> bool:
         """Return whether an admitted record is within its signer's rights."""
-        return allows(self._certificates[record.signer].may, record.kind, record.name) or is_page(record)
+        return allows(self._certificates[record.signer].may, record.kind, record.name) or is_statement(record)
 
     def _own_unlisted_reason(self, record: Record) -> Unlisted:
         """Return whether a record has expired or is withdrawn, ignoring the signer's status."""

@@ -182,7 +182,7 @@ class VersionAttributes(NamedTuple):
         deleted_since: Their highest `since`.
 
     Queues:
-        receipts: In a tombstone of an inbox, the items that its program has taken: `content/batches.py`.
+        receipts: In a statement, the items that were taken or are done: `queues/rules/statements.py`.
     """
 
     published_at: int = 0

@@ -75,6 +75,7 @@ from ringgossip.protocol.membership.seeds import CONFIGURED, RESOLVED
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import Request
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
+from ringgossip.queues import QueueCatalog
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
 
@@ -141,6 +142,8 @@ class Engine:
             rng=BufferedRandom(),
             now=trio.current_time(),
         )
+        self.queues = QueueCatalog(self.core.query, trio.current_time())
+        self.core.listen_to_records(self.queues.on_record_admitted)
         if self.named_kinds:
             check_room_in_metadata(self.core.query.facts(), config, signer)
         store.limit_reserve(lambda: self.config.disk, self.core.query.trash_bytes)

@@ -2,16 +2,16 @@
 
 import pytest
 
-from ringgossip.folders.queue.inbox import InboxItems
 from ringgossip.node.engine import Engine
-from ringgossip.protocol.queues import Queues
+from ringgossip.queues.rules.catalog import QueueCatalog
+from ringgossip.queues.rules.planning import Plan
+from ringgossip.queues.rules.received import Received
 from tests.search.playing import Play
 from tests.search.queues import draw_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
-# Records that return late; an inbox that stops before its first batch; a lost batch in a reused slot; items
-# that are sent again.
-GATE = (11, 12, 13, 30)
+# Folders and open lines; a worker that is killed as a second inbox joins; wrong clocks.
+GATE = (7, 10, 11)
 
 
 @pytest.mark.parametrize(
@@ -21,19 +21,20 @@ def test_random_story(seed):
     assert Play(draw_queue(seed), seed).run() == []
 
 
-def forgetful(self, folder, path, *, is_taken, vacated=InboxItems.vacated):
-    vacated(self, folder, path, is_taken=is_taken and not path.endswith("r0"))
-
-
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("fault", "bug"),
+    ("fault", "bug", "seeds"),
     [
-        ("an item was taken twice", (InboxItems, "vacated", forgetful)),
-        ("an item never arrived", (Queues, "done", lambda self, batch, inboxes: 2**64 - 1)),
-        ("an item has not ended", (Engine, "expire", lambda self, records: None)),
+        ("an item was taken twice", (Received, "is_repeat", lambda *_: False), range(1, 20)),
+        ("an item never arrived", (QueueCatalog, "done", lambda *_: 2**1024 - 1), (1, 2)),
+        ("an item has not ended", (Engine, "expire", lambda *_: None), (1, 2)),
+        (
+            "a folder was seen in part",
+            (Plan, "_plan_folder", lambda plan, _, files: plan._plan_file(files[0])),
+            (2,),
+        ),
     ],
 )
-def test_planted_bug_is_found(monkeypatch, fault, bug):
+def test_planted_bug_is_found(monkeypatch, fault, bug, seeds):
     monkeypatch.setattr(*bug)
-    assert any(finding.fault == fault for seed in (1, 2) for finding in Play(draw_queue(seed), seed).run())
+    assert any(finding.fault == fault for seed in seeds for finding in Play(draw_queue(seed), seed).run())

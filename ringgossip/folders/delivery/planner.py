@@ -131,7 +131,7 @@ class Planner:
     def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
         """Return the first rule that matches a name or, for a folder like `best-0.9/`, a file inside it."""
         if is_batch(name.name):
-            return None  # `node/queue/inbox.py` delivers its items.
+            return None  # `queues/inbox.py` delivers its items.
         by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
         by_content = (rule for rule in self.rules if self._scored.matches(rule, name))
         return next(by_name, None) or next(by_content, None)

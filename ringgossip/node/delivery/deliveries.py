@@ -16,6 +16,7 @@ from ringgossip._base.log import log
 from ringgossip._base.passes import Worklist
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
+from ringgossip.config import DeliverRule
 from ringgossip.content.batches import is_batch
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
@@ -39,16 +40,16 @@ from ringgossip.folders.delivery.links import kinds_of_copies
 from ringgossip.folders.mirror.resuming import partial_steps
 from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.kind_names import is_named_kind
-from ringgossip.node.delivery.commands import Commands
+from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Publisher
-from ringgossip.node.queue.inbox import QueueInbox
 from ringgossip.node.succession.succession import Succession
 from ringgossip.problems import Problem, problem
+from ringgossip.queues import Inbox
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.
@@ -75,7 +76,7 @@ class Deliveries:
         self._engine = engine
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
-        self.inboxes: dict[str, QueueInbox] = {}  # by kind
+        self.inboxes: dict[str, Inbox] = {}  # by kind
         self._stale = trio.Event()
         self._is_all_stale = True
         self._retired = Worklist[ArtifactKey]()
@@ -130,8 +131,11 @@ class Deliveries:
         if kind in self.inboxes:
             self.inboxes[kind].wake()
         elif any(rule.kind == kind and rule.keeps_until_taken for rule in self._engine.config.deliver):
-            self.inboxes[kind] = QueueInbox(kind, self._engine, self._commands)
+            self.inboxes[kind] = Inbox(kind, self._engine, self._run_command)
             self._stale.set()
+
+    def _run_command(self, rule: Callable[[], DeliverRule | None], path: Path, key: ArtifactKey) -> None:
+        self._commands.add(Run(rule, path, key, 1, lambda: None))
 
     async def flush_receipts(self, deadline: float) -> None:
         """Sign what programs have taken from the inboxes, so that no other trainer gets it again."""
@@ -166,7 +170,7 @@ class Deliveries:
         private = () if config.storage_group is not None else kinds_of_copies(config.deliver)
         self._engine.store.keep_private(private)
         for kind in filter(is_named_kind, {rule.kind for rule in config.deliver}):
-            self._wake_inbox(kind)  # Before its first batch, so that it notes when it began.
+            self._wake_inbox(kind)  # Before its first batch, so that the workers count it.
         for found in self._not_permitted():
             log.warning("%s", found.message)
         self._is_all_stale = True
@@ -276,9 +280,9 @@ class Deliveries:
             for destination in destinations
             for path, why in destination.problems.items()
         )
-        in_queues = (row for inbox in inboxes for row in inbox.problems.copy().items())
+        in_queues = (row for inbox in inboxes for row in inbox.problems.items())
         problems = ({"path": path, "reason": why} for path, why in chain(in_folders, in_queues))
-        everything: list[Destination | QueueInbox] = [*destinations, *inboxes]
+        everything: list[Destination | Inbox] = [*destinations, *inboxes]
         backups = {path: size for folder in destinations for path, size in folder.backups().items()}
         return {
             "rules": len(self._engine.config.deliver),
@@ -312,6 +316,11 @@ class Deliveries:
                 "; `ringgossip status` on that node names all" if more else ""
             )
             found.append(problem("not_delivered", text, remedy))
+        overdue = {path: why for inbox in self.inboxes.values() for path, why in inbox.overdue().items()}
+        for path, why in islice(overdue.items(), 1):
+            more = f" (and {len(overdue) - 1} more)" if len(overdue) > 1 else ""
+            text = f"an item for {path}{more} has waited for over a minute: {why}"
+            found.append(problem("items_wait", text, "if this lasts, see `ringgossip help queues`"))
         remedy = "correct `run:` or its program; it runs again with the next delivery"
         found += [problem("command_failed", text, remedy) for text in state["commands_failed"]]
         if shared := [str(path) for folder in self._all() for path in folder.sharing_journals()]:

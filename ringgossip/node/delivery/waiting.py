@@ -23,11 +23,11 @@ from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
-from ringgossip.node.queue.inbox import QueueInbox
 from ringgossip.node.tasks import first_result
 from ringgossip.problems import THROUGH_ANOTHER_MEMBER
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
+from ringgossip.queues import Inbox
 from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
@@ -179,7 +179,7 @@ class WaitForAll:
         first_contact: FirstContact,
         ask_authors: Callable[[str, dict[str, str], bool], Awaitable[None]],
         until_decided: Callable[[], Awaitable[None]],
-        inbox: QueueInbox | None,
+        inbox: Inbox | None,
         set_aside: bool,
     ) -> None:
         """`ask_authors` is `AuthorFolders.wait`, and `until_decided` is that of `Succession`."""
@@ -275,7 +275,7 @@ class WaitForAll:
     async def _until_items_are_delivered(self) -> None:
         if self._inbox is None:
             return
-        self._batches = self._inbox.undelivered(self._query.queues.batches(self._kind))
+        self._batches = self._inbox.undelivered(self._engine.queues.batches(self._kind))
         while self._batches:
             await trio.sleep(_REMOVAL_POLL)
             self._batches = self._inbox.undelivered(self._batches)
@@ -301,7 +301,7 @@ class WaitForAll:
         return rule is not None and not rule.keeps_until_taken
 
     def _has_a_file(self) -> bool:
-        if self._inbox is not None and self._query.queues.batches(self._kind):
+        if self._inbox is not None and self._engine.queues.batches(self._kind):
             return True
         files = (key for key in self._readable_keys() if not marked_folder(key.name))
         return any(folder.planner.rule_for(key) for key in files for folder in self._folders)

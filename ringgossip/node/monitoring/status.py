@@ -60,6 +60,7 @@ from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
 from ringgossip.protocol.status.views import TransferView, UploadView
+from ringgossip.queues import queues_to_json
 from ringgossip.results import BreakerShape, Health
 from ringgossip.storage.upkeep.usage import StoredBytes
 
@@ -187,6 +188,7 @@ class Monitor:
             "shared": self.skipped.shape(),
             "saves": self._shares.saves_to_json(now),
             **core.query.run(now, of_all=False),
+            "queues": queues_to_json(engine.queues, now),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
             "stored": stored._asdict(),

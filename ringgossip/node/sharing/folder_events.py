@@ -73,6 +73,7 @@ class FolderEvents:
     def __init__(self, mask: int, budget: WatchBudget | None = None) -> None:
         self.listeners: list[Callable[[str, bool], None]] = []  # get a path, and whether it was just saved
         self.mask_listeners: list[Callable[[str, int], None]] = []  # get a path, and inotify's mask
+        self._ordered_listeners: list[Callable[[str, int], None]] = []
         self.gaps = 0  # how often events were lost
         self._reported_mask = mask | inotify.IGNORED  # The kernel sends that unasked when a watch ends.
         self._mask = mask
@@ -103,6 +104,11 @@ class FolderEvents:
         """Pass writes and new attributes on to `touches`. Call this before any folder is watched."""
         self._touches.append(touches)
         self._mask |= inotify.MODIFY | inotify.ATTRIB
+
+    def listen_in_order(self, mask: int, listener: Callable[[str, int], None]) -> None:
+        """Pass each single event to `listener`, also those of `mask`. Call this before the first watch."""
+        self._ordered_listeners.append(listener)
+        self._mask |= mask
 
     def close(self) -> None:
         with self._closing:
@@ -144,6 +150,11 @@ class FolderEvents:
         masks: dict[tuple[int, bytes, int], int] = {}
         removals: Counter[tuple[int, bytes]] = Counter()
         for descriptor, mask, name in inotify.parse_events(data):
+            for listener in self._ordered_listeners:
+                if (folder := self._folders.get(descriptor)) is not None or mask & inotify.OVERFLOW:
+                    listener(f"{folder or ''}/{os.fsdecode(name)}".strip("/"), mask)
+            if mask & (inotify.OPEN | inotify.CLOSE_NOWRITE):
+                continue
             file = descriptor, name, removals[descriptor, name]
             masks[file] = mask | masks.get(file, 0)
             if mask & inotify.REMOVED:

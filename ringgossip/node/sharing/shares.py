@@ -1,7 +1,8 @@
 """All `share:` entries of one peer: starts their watchers, which hand their files to the publisher."""
 
+import math
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -12,7 +13,7 @@ import trio
 from ringgossip._base.text import names_text
 from ringgossip.config import ShareFolder
 from ringgossip.config.folder_flags import has_folder
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.mirror.save_report import guesses, saves_to_json
@@ -26,13 +27,13 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
-from ringgossip.node.queue.outbox import Outbox
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dedupe import SharedCopies
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.folder_events import WatchBudget
 from ringgossip.node.sharing.former_folders import DroppedFolders
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.outbox_watch import OutboxWatch
 from ringgossip.node.sharing.previews import FolderPreviews
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import ignored_by_all
@@ -44,6 +45,8 @@ from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.unsent_games import UnsentGames
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
+from ringgossip.queues import Outbox
+from ringgossip.storage.files.disk import only
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 _UNATTENDED_POLL = 30.0
@@ -225,7 +228,14 @@ class Shares:
 
     def _start_outbox(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, tree = self._engine, self._new_tree(share.folder, nursery)
-        outbox = Outbox(share, engine=engine, publisher=self._publisher, tree=tree, skipped=self.skipped)
+        readers = engine.pools.for_folder()[1]
+
+        async def publish(file: Path, name: str, metadata: Mapping[str, Scalar]) -> Record:
+            batch = Publication(share.kind, file, name, metadata, is_temporary=True)
+            published, _ = only(await self._publisher.publish([batch], readers, math.inf))
+            return published.record
+
+        outbox = Outbox(share, engine, OutboxWatch(share, tree, self.skipped), publish)
         self.outboxes.append(outbox)
         nursery.start_soon(engine.faults.keep_running, f"outbox {share.folder}", outbox.run)
 

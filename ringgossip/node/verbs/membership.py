@@ -18,6 +18,7 @@ from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.results import overview_to_json, reach_to_json
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.status.reports import REPORT_TIMEOUT
+from ringgossip.queues import queues_to_json
 from ringgossip.results import Extended, GoneNode, Member, Retired
 
 _ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
@@ -56,7 +57,8 @@ class MembershipVerbs:
         self._monitor.report()
         await self._poll(timeout)
         overview = overview_to_json(engine.core, engine.named_kinds, trio.current_time())
-        return overview | {"bucket": engine.bucket.to_json()}
+        queues = queues_to_json(engine.queues, trio.current_time())
+        return overview | {"queues": queues, "bucket": engine.bucket.to_json()}
 
     async def training_run(self) -> dict[str, list[dict[str, Any]]]:
         """Return `checkpoints`, `readers` and `queues`. A node with a mirror asks for all readers."""
@@ -64,7 +66,9 @@ class MembershipVerbs:
         if has_mirror:
             await self._poll(_BRIEF_POLL)
         self._monitor.readers.refresh()
-        return self._engine.core.query.run(trio.current_time(), of_all=has_mirror)
+        now = trio.current_time()
+        run = self._engine.core.query.run(now, of_all=has_mirror)
+        return run | {"queues": queues_to_json(self._engine.queues, now)}
 
     async def _poll(self, timeout: float) -> None:
         """Request the members' reports, and wait for them."""

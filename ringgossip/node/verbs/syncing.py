@@ -197,6 +197,8 @@ class SyncVerbs:
             report = await reply.wait()
         with trio.move_on_at(end):
             await self._finish_rotations()
+        overlooked = (str(path) for outbox in self._shares.outboxes for path in outbox.overlooked())
+        unpublished = list(dict.fromkeys([*unpublished, *overlooked]))
         if unpublished:
             remedy = (
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
@@ -220,7 +222,9 @@ class SyncVerbs:
         versions = dict.fromkeys(unknown, 0)
         versions |= {record.key.text: record.sequence for record in held_without_name(self._engine)}
         in_doubt = [UnderReplicated(name, sequence, 0, 1, None, 0.0) for name, sequence in versions.items()]
-        report = replace(report, below=(*in_doubt, *report.below))
+        is_needless = partial(self._engine.queues.is_needless, now=trio.current_time())
+        below = (short for short in report.below if not is_needless(short.artifact))
+        report = replace(report, below=(*in_doubt, *below))
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
         not_covered += self._shares.rejected_copies()
         not_covered += [] if is_stop or self._engine.closed else await self._shares.left_out(end)

@@ -4,7 +4,7 @@ The bucket should have the current version or the withdrawal, and each older ver
 replaces. These are queries only; `uploads.py` decides who uploads, and when.
 """
 
-from ringgossip.content.batches import has_receipts
+from ringgossip.content.batches import states_items
 from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
@@ -38,7 +38,7 @@ class Gaps:
             # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
             # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
             # So are receipts, or a trainer that starts from the bucket would get taken items again.
-            is_needed = newest.withdrawn and (stored > 0 or newest.attrs.cutoff > 0 or has_receipts(newest))
+            is_needed = newest.withdrawn and (stored > 0 or newest.attrs.cutoff > 0 or states_items(newest))
             return newest if is_needed and stored < newest.sequence else None
         current = self._placement.current_version(newest)
         if current is None or stored > current.sequence or self._contents.has(current):

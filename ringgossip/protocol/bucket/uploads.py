@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import ArchiveSummary
-from ringgossip.content.batches import is_page
+from ringgossip.content.batches import is_statement
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of, shard_count, shard_names
 from ringgossip.identity import PeerId
@@ -463,7 +463,7 @@ class Uploads:
         if self._gaps.is_earlier(record):
             rank = 0 if self._placement.draining else writers.index(self._me)
             return max(pending.since + TAKEOVER * rank, pending.not_before)
-        changes_often = is_page(record) or (KINDS[record.kind].live and not record.withdrawn)
+        changes_often = is_statement(record) or (KINDS[record.kind].live and not record.withdrawn)
         interval = self._settings.interval_seconds if changes_often else 0.0
         if writers[0] == self._me:
             paced = -NEVER if pending.is_urgent else self._began.get(record.key.hash, -NEVER) + interval

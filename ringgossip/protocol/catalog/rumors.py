@@ -109,6 +109,10 @@ class Rumors:
         self._forwarded = 0
         self._window_ends = -NEVER
 
+    def has_reached_all(self, record: Record, sender: PeerId | None) -> bool:
+        """Return whether a record has come with its author's broadcast to every member."""
+        return sender == record.signer and self._members() <= self._settings.wide
+
     def spread(self, record: Record, now: float, but: PeerId | None = None) -> Out:
         """Start spreading a new record. `but` is the peer that sent it, or None if it is ours."""
         key = record.key
@@ -131,7 +135,7 @@ class Rumors:
                 return []
             self._forwarded += 1
             return self.broadcast_own()
-        if but == record.signer and self._members() <= wide:
+        if self.has_reached_all(record, but):
             return []  # The author broadcasts to all, and the next round covers any peer it missed.
         if self._forwarded >= self._settings.burst:
             return []

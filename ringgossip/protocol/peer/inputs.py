@@ -702,6 +702,10 @@ class PeerCore:
         m = self.machines
         return finish(m, on_copies.on_copy_lost(m, record, reason, now, deleted), now)
 
+    def listen_to_records(self, listener: Callable[[Record, float], None]) -> None:
+        """Pass each record that enters the catalog, and the time, to `listener`. It may only query."""
+        self.machines.record_listeners.append(listener)
+
     def copy_found(self, record: Record, now: float) -> list[Effect]:
         """Handle an unindexed file that the store verified to be a copy of this version."""
         m = self.machines

@@ -8,6 +8,7 @@ a callback, and a comment says why the later one cannot come first. Some constru
 a change of their order changes every simulated run.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
 
 from ringgossip.content.catalog import Catalog
@@ -68,7 +69,6 @@ from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.target_selection import TargetSelection
 from ringgossip.protocol.previews import Previews
-from ringgossip.protocol.queues import Queues
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -522,7 +522,7 @@ class Machines:
         )
         self.unsent_versions = UnsentVersions(context, self.remembered)
         self.previews = Previews(context, restored.store)
-        self.queues = Queues(context, may_return=self.absent_holders.may_return)
+        self.record_listeners: list[Callable[[Record, float], None]] = []
         self.checkpoints = Checkpoints(context)
 
     def _build_removal(self, context: Context) -> None:
@@ -758,7 +758,6 @@ class Machines:
         self.series.restore()
         for record in self.catalog.records():
             self.authorship.note_going_back(record)
-            self.queues.on_record_admitted(record)
             self.outline.update(record)
             self.ranking.restore(record, self.started_at)
         self.keep.restore(restored.flags, holdings)

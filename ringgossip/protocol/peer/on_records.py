@@ -8,6 +8,7 @@ None for a record that we have just signed.
 
 from collections.abc import Sequence
 
+from ringgossip.content.batches import is_batch, is_statement
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record, publication_of
@@ -166,7 +167,8 @@ def on_record_admitted(
     was_listed = before is not None and not m.catalog.unlisted(before)
     out = m.expiry.on_record_admitted(record, now)
     out += m.series.on_record_admitted(record)
-    m.queues.on_record_admitted(record)
+    for listener in m.record_listeners:
+        listener(record, now)
     m.checkpoints.on_record_admitted(record, before)
     m.retention_rules.schedule_pass(record, now)
     m.absent_holders.on_record_admitted(record, before, now)
@@ -220,6 +222,10 @@ def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId |
     has_only_new_content = record.is_routine
     if not has_only_new_content:
         m.announcing.forget(record.key)
+        # A queue signs many records a second. A member that the author has missed finds them by anti-entropy.
+        is_of_a_queue = is_batch(record.name) or is_statement(record)
+        if is_of_a_queue and m.rumors.has_reached_all(record, sender):
+            return out
         return out + m.rumors.spread(record, now, but=sender)
     m.anti_entropy.expect_differences(until=now + m.settings.routine.spread_within)
     is_just_signed = sender is None

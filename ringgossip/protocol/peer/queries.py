@@ -33,6 +33,7 @@ from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import offload
+from ringgossip.protocol.policy.census import inbox_filter
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import DialBackResults
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, version_of
@@ -229,7 +230,6 @@ class Queries(MemberQueries):
         self.has_inbox_for = m.unsent_versions.has_inbox_for
         self.expects_receiver = m.unsent_versions.expects_receiver
 
-        self.queues = m.queues
         self.checkpoints = m.checkpoints
 
         # The bucket.
@@ -365,6 +365,18 @@ class Queries(MemberQueries):
         absent_since = m.started_at if gone_since == NEVER else gone_since
         return now > absent_since + m.rules.settings.repair_after_seconds
 
+    def may_read_kind(self, peer: PeerId, kind: str) -> bool:
+        """Return whether a node's certificate lets it read any artifact of a kind."""
+        reader = self._m.rules.reader(peer)
+        return reader is None or reader.may_read_kind(kind)
+
+    def has_inbox(self, peer: PeerId, kind: str) -> bool:
+        """Return whether a member has a rule with `once` for a kind that it may read."""
+        candidate = self._m.rules.candidate(peer)
+        if candidate is None or inbox_filter(candidate.filters, kind) is None:
+            return False
+        return candidate.reader is None or candidate.reader.may_read_kind(kind)
+
     def long_gone_members(self, now: float) -> set[str]:
         """Return the members that died or left over an hour ago. Refused ones wait for their upgrade."""
         gone_since = self._m.membership.gone_since
@@ -480,12 +492,6 @@ class Queries(MemberQueries):
         """Return whether no living member has a version, and the bucket, even a failing one, lists none."""
         return self.winning_version([record]) is None and not self._m.placement.bucket_evidence(record)
 
-    def is_batch_lost(self, batch: Record) -> bool:
-        """Like `is_lost`, for a queue. An older version of that name has other items, and is no fallback."""
-        surviving = self.winning_version([batch])
-        has_holder = surviving is not None and surviving.root == batch.root
-        return not has_holder and not self._m.placement.bucket_evidence(batch)
-
     def fallbacks(self) -> Mapping[ArtifactKey, Record | None]:
         """Return the artifacts whose newest version is lost, each with the version that survives, if any."""
         return self._m.placement.fallbacks
@@ -525,7 +531,7 @@ class Queries(MemberQueries):
         return overview(members, m.reports, now, in_doubt, long_gone, is_waiting=is_waiting)
 
     def run(self, now: float, *, of_all: bool) -> dict[str, list[dict[str, Any]]]:
-        """Return `checkpoints`, `readers` and `queues`. With `of_all`, the readers of all recent reports."""
+        """Return `checkpoints` and `readers`. With `of_all`, the readers of all recent reports."""
         m = self._m
         living = {member.peer: member.name for member in self.members() if member.is_live}
         readers = {m.name: m.reports.readers}
@@ -538,7 +544,6 @@ class Queries(MemberQueries):
                 m.checkpoints, list(chain(*readers.values())), set(living.values()), wall
             ),
             "readers": readers_to_json(readers, wall),
-            "queues": m.queues.to_json(now),
         }
 
     def shown_members(self, now: float) -> list[Member]:

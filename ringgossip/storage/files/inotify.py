@@ -11,8 +11,11 @@ from typing import Final
 MODIFY: Final = 0x2
 ATTRIB: Final = 0x4
 CLOSE_WRITE: Final = 0x8
+CLOSE_NOWRITE: Final = 0x10
+OPEN: Final = 0x20
+MOVED_FROM: Final = 0x40
 MOVED_TO: Final = 0x80
-MOVED: Final = 0x40 | MOVED_TO
+MOVED: Final = MOVED_FROM | MOVED_TO
 CREATE: Final = 0x100
 DELETE: Final = 0x200
 REMOVED: Final = DELETE | MOVED  # The name no longer has the file that it had.
@@ -20,6 +23,7 @@ MOVE_SELF: Final = 0x800
 OVERFLOW: Final = 0x4000
 IGNORED: Final = 0x8000
 MASK_ADD: Final = 0x2000_0000
+ISDIR: Final = 0x4000_0000
 
 _LIMITS: Final = {
     errno.EMFILE: "the limit fs.inotify.max_user_instances, or that on open files, is reached",

@@ -1,22 +1,21 @@
-"""Put the items of a queue into an inbox, and find those that a program has taken. Methods block."""
+"""The folder of an inbox: its staging paths, its disk, and what a program has taken. Methods block."""
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
+from ringgossip._base import disks
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.signature import Signature
-from ringgossip.content.batches import Item
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.errors import StoreError
+from ringgossip.queues.ledgers import InboxLedger
 from ringgossip.storage.delivery.staging import Staging
-from ringgossip.storage.files.disk import rename_if_free, set_mtime, sync_folder
+from ringgossip.storage.files.disk import rename_if_free, sync_folder
 from ringgossip.storage.files.group_sync import GroupSync
-from ringgossip.storage.queue.batch_files import copy_hashed
-from ringgossip.storage.queue.inbox_ledger import InboxLedger
+from ringgossip.storage.store import MIN_FREE_BYTES
 
 _XATTR: Final = "user.ringgossip.inbox"
 
@@ -65,60 +64,76 @@ class InboxFolder:
             self._ledger.set_fact(self._fact, identity)
         self._device = self.folder.stat().st_dev
 
-    def missing(self, paths: Iterable[str]) -> list[str]:
-        """Return those of these paths that are empty."""
-        listings: dict[str, set[str]] = {}
-        missing = []
-        for path in paths:
-            parent, _, name = path.rpartition("/")
-            if parent not in listings:
-                listings[parent] = set()
-                with suppress(FileNotFoundError, NotADirectoryError):
-                    listings[parent] = set(os.listdir(self.folder / parent))  # noqa: PTH208
-            # A disk that ignores case may list it under another name.
-            if name not in listings[parent] and not os.path.lexists(self.folder / path):
-                missing.append(path)
-        return missing
+    def missing(self, parent: str, names: Collection[str]) -> list[str]:
+        """Return those of these names that a subfolder no longer has."""
+        present: set[str] = set()
+        with suppress(FileNotFoundError, NotADirectoryError):
+            present = set(os.listdir(self.folder / parent))  # noqa: PTH208
+        # A disk that ignores case may list it under another name.
+        absent = (name for name in names if name not in present)
+        return [name for name in absent if not os.path.lexists(f"{self.folder}/{parent}/{name}")]
 
     # --- placing ----------------------------------------------------------------------------------
 
-    def stage(self, lane: int, batch: BinaryIO, item: Item) -> None:
-        """Copy an item, which `batch` is positioned at, to its staging path."""
-        staged = self._staging.lane(lane).new
-        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
-        with os.fdopen(os.open(staged, flags, 0o777 if item.is_executable else 0o666), "wb") as file:
-            digest = copy_hashed(batch, item.size, file.write)
-        if digest != item.digest:
-            raise StoreError("its batch is damaged on this disk")
-        set_mtime(staged, item.modified_ns)
+    def room(self, floor_bytes: int) -> tuple[int, int]:
+        """Return the bytes that fit above the floor, and all that are free.
 
-    def sync_staged(self, lanes: list[int]) -> None:
-        """Make the staged files durable, with their names."""
-        paths = [self._staging.lane(lane).new for lane in lanes]
-        group = GroupSync(paths[0].parent, len(paths))
-        for step in (group.begin, group.sync):
-            for path in (*paths, paths[0].parent):
+        A volume that is smaller than the floor, such as `/dev/shm` in a container, keeps half of its space.
+        """
+        usage = disks.usage(self.folder)
+        floor = max(floor_bytes, disks.threshold(MIN_FREE_BYTES))
+        if usage.total <= floor:
+            floor = usage.total // 2
+        return usage.free - floor, usage.free
+
+    def staged(self, lane: int) -> Path:
+        return self._staging.lane(lane).new
+
+    def sync_staged(self, paths: list[Path]) -> None:
+        """Make staged files durable, with their names. The folders among them come last."""
+        top = self.staged(0).parent
+        group = GroupSync(top, len(paths))
+        for step in (group.sync,) if group.is_shared else (group.begin, group.sync):
+            for path in (*paths, top):
                 with open_fd(path, os.O_RDONLY | os.O_CLOEXEC) as fd:
                     step(fd)
 
     def place(self, lane: int, path: str) -> bool:
-        """Rename a staged file into the folder; return False if a file of the user's has that path."""
+        """Rename what is staged into the folder; return False if any of it is still staged."""
         target = self.folder / path
-        if not target.parent.is_dir():
+        try:
+            return _move(self.staged(lane), target)
+        except FileNotFoundError:
             target.parent.mkdir(parents=True, exist_ok=True)
-        return rename_if_free(self._staging.lane(lane).new, target)
+            return _move(self.staged(lane), target)
 
     def sync_placed(self, paths: Iterable[str]) -> None:
         """Make the renames durable. After a power failure, a missing file would pass for taken."""
-        for parent in {parent for path in paths for parent in Path(path).parents}:
+        parents = {Path(parent) for parent in {path.rpartition("/")[0] for path in paths}}
+        for folder in parents.union(*(parent.parents for parent in parents)):
             with suppress(FileNotFoundError):
-                sync_folder(self.folder / parent)
+                sync_folder(self.folder / folder)
 
-    def staged_lanes(self) -> set[int]:
-        """Return the lanes whose files were not placed, also by an earlier process."""
+    def staged_lanes(self) -> dict[int, Path]:
+        """Return what is staged and was not placed, also by an earlier process."""
         staged = (lane.new for lane in self._staging.used() if os.path.lexists(lane.new))
-        return {int(found[1]) for path in staged if (found := re.search(r"\.([0-9]+)\.tmp$", path.name))}
+        return {
+            int(found[1]): path for path in staged if (found := re.search(r"\.([0-9]+)\.tmp$", path.name))
+        }
 
     def clear_staged(self) -> None:
         for lane in self._staging.used():
             lane.clear()
+
+
+def _move(source: Path, target: Path) -> bool:
+    """If a folder is there already, move the children of `source` into it."""
+    if rename_if_free(source, target):
+        return True
+    if not (source.is_dir() and target.is_dir()):
+        return False
+    if not all([_move(child, target / child.name) for child in sorted(source.iterdir())]):  # noqa: C419
+        return False
+    sync_folder(target)
+    source.rmdir()
+    return True

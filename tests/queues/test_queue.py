@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from ringgossip.errors import TimedOut
-from ringgossip.storage.queue.inbox_folder import InboxFolder
+from ringgossip.queues.inbox_folder import InboxFolder
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.bucket_restores import add_bucket
 from tests.helpers.virtual.queues import INBOX, TRAINER, WORKER, folder, paths, put, stored_bytes, take
@@ -42,7 +42,7 @@ async def test_file_stays_until_it_is_taken_and_then_ends_everywhere(start, w, o
     await trio.sleep(SOON)
     assert paths(w) == paths(t) == listed(w) == listed(t) == []
     assert stored_bytes(w) == stored_bytes(t) == 0
-    assert t.peer._engine.core.query.queues.own_pages("rollouts") == {}
+    assert t.peer._engine.queues.own_statements("rollouts", of_done=False) == {}
 
 
 @pair
@@ -59,15 +59,18 @@ async def test_name_that_is_written_again_replaces_none_that_waits(start, w, t):
 
 
 @pair
-async def test_open_text_and_databases_wait_until_they_are_closed(start, w, t):
+async def test_open_text_and_databases_are_named_until_they_are_closed(start, w, t):
     folder(w).mkdir()
-    with (folder(w) / "r.jsonl").open("w") as lines, closing(sqlite3.connect(folder(w) / "r.db")) as database:
-        print("{}", file=lines, flush=True)
+    with (folder(w) / "r.csv").open("w") as lines, closing(sqlite3.connect(folder(w) / "r.db")) as database:
+        print("a,b", file=lines, flush=True)
         database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE moves (x)")
-        await trio.sleep(90)
+        await trio.sleep(50)
+        assert not problems(w)
+        await trio.sleep(40)
         assert paths(t) == []
+        assert "(and 1 more) is not published: a program has it open" in problems(w)["not_published"]
     await trio.sleep(SOON)
-    assert paths(t) == ["w/r.db", "w/r.jsonl"]
+    assert paths(t) == ["w/r.csv", "w/r.db"] and not problems(w)
 
 
 @pair
@@ -150,6 +153,7 @@ async def test_file_that_no_inbox_has_had_taken_never_ends(start, w, t):
     assert take(t) == ["b.pt"]
     await trio.sleep(200)
     assert paths(w) == ["a.txt"] and len(listed(w)) == 1
+    assert "a.txt is not published: the `match` of no inbox selects it" in problems(w)["not_published"]
 
 
 @pytest.mark.parametrize("loses", ["the machine", "the data folder", "the inbox"])
@@ -336,7 +340,7 @@ async def test_temporary_file_with_a_new_mode_is_not_sent(start, w, t):
 async def test_name_that_is_used_again_does_not_wait_for_company(start, w, t):
     folder(w).mkdir()
     await trio.sleep(SOON)
-    with patch("ringgossip.folders.queue.outbox._MIN_PAUSE", 5):
+    with patch("ringgossip.queues.rules.batching._MIN_PAUSE", 5):
         for number in range(4):
             put(w, "r", str(number))
             await trio.sleep(1)
@@ -345,10 +349,10 @@ async def test_name_that_is_used_again_does_not_wait_for_company(start, w, t):
         await trio.sleep(3)
 
 
-@on(w=WORKER, t=TRAINER, new=TRAINER)
+@on(w=WORKER, t=TRAINER, new={})
 async def test_trainer_that_starts_beside_the_old_one_gets_no_item_that_is_done(start, w, t, new):
     await new.stop()
-    shutil.rmtree(new.data)
+    new.settings |= TRAINER
     await w.stop()
     for name in "ab":
         put(w, name)

@@ -1,0 +1,1 @@
+"""The decisions and formats of queues, without I/O."""
