@@ -1,9 +1,9 @@
 """Decide when an outbox publishes a batch, with which items, and when a batch ends.
 
 Each batch costs a download, and a record on every member, so finished files wait briefly for company. That
-pause grows with the square root of the busy workers. It also grows with the batches that are not yet done: an absent trainer
-must not use up the author's names. And as in Nagle's algorithm, a batch that is not full waits until the one
-before it has arrived, so batches grow when the trainer or a link is busy.
+pause grows with the square root of the busy workers. It also grows with the batches that are not yet done: an
+absent trainer must not use up the author's names. And as in Nagle's algorithm, a batch that is not full waits
+until the one before it has arrived, so batches grow when the trainer or a link is busy.
 
 An open item that no usable batch has is packed, whether it is new or its batch was damaged or lost. If a
 program takes most of a batch and leaves the rest, that rest is packed again, so that it keeps only itself.
