@@ -36,7 +36,7 @@ class Outcome(Enum):
 def delete_file(outbox: Path, sent: Sent, writers: Writers, *, is_quiet: bool) -> Outcome:
     """Delete the file of an item that is done. `is_quiet` says that the hour has passed."""
     path = outbox / sent.source
-    hidden_name = f".ringgossip-{sent.item.ids[1].hex()}.old"
+    hidden_name = f".ringgossip-{sent.item.first_id.hex()}.old"
     hidden = path.with_name(hidden_name)
     try:
         if os.path.lexists(hidden):

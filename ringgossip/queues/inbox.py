@@ -431,7 +431,8 @@ class Inbox:
         def is_delivered(entry: Entry | None) -> bool:
             if entry is None or entry.state is not State.PENDING:
                 return entry is not None
-            return entry.spans == [] or self._received.is_repeat(entry, State.WAITING)
+            originals = self._received.originals(entry)
+            return entry.spans == [] or any(original.state is State.WAITING for original in originals)
 
         wanted: dict[Block, int] = {}
         for block, bits, _ in map(numbers_of, batches):

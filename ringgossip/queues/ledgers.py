@@ -221,6 +221,7 @@ def _text(entry: Entry) -> str:
         "staged_from": entry.staged_from,
         "renamed": entry.renamed_folder,
         "modified_ns": entry.modified_ns,
+        "inode": entry.inode,
         "lines": entry.lines,
     }
     return json.dumps({name: value for name, value in details.items() if value not in ("", None)})
@@ -248,6 +249,7 @@ def _entry(
         state=State.TAKEN if is_taken else State.WAITING,
         changed_at=float(changed_at),
         modified_ns=details.get("modified_ns", 0),
+        inode=details.get("inode", 0),
         renamed_folder=details.get("renamed", ""),
         lines=Lines(*details["lines"]) if "lines" in details else None,
         lane=details["lane"],

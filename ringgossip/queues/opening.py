@@ -11,10 +11,11 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.net.thread_pools import Workers
 from ringgossip.queues.batch_files import is_intact, read_items
 from ringgossip.queues.host import Host
+from ringgossip.queues.rules.inheritance import DETECTION_SECONDS
 from ringgossip.queues.rules.items import NO_TEXT, Item, numbers_of
 from ringgossip.queues.rules.numbers import STREAM_BYTES, Block, Marks, bit_of
 from ringgossip.queues.rules.received import Entry, Lines, Received, Source, State
-from ringgossip.queues.rules.repeats import new_spans, overlapping
+from ringgossip.queues.rules.repeats import new_spans, of_same_text, overlapping
 from ringgossip.queues.sources import crc_of
 
 _GAP_SECONDS: Final = 2.0  # for the record of an author's earlier batch to arrive
@@ -57,14 +58,19 @@ class Opener:
         due = self._due(unopened, now)
         if not due:
             return False
+        held_up: set[str] = set()
         for batch, items in zip(
             due, await self._thread.call(lambda: list(map(self._read, due))), strict=True
         ):
             if isinstance(items, str):
                 self.invalid[batch] = items
-            elif items:
+            elif batch.origin in held_up or not items:
+                continue
+            elif (spans := await self._spans(batch, items, unopened, now)) is None:
+                held_up.add(batch.origin)
+            else:
                 self._opened.add(batch.root)
-                await self._add(batch, items, unopened)
+                self._add(batch, items, spans)
         return True
 
     def _due(self, unopened: list[Record], now: float) -> list[Record]:
@@ -101,7 +107,38 @@ class Opener:
         except ArtifactRefused as error:
             return str(error) if is_intact(store, batch) else []
 
-    async def _add(self, batch: Record, items: list[tuple[Item, int]], unopened: list[Record]) -> None:
+    async def _spans(
+        self, batch: Record, items: list[tuple[Item, int]], unopened: list[Record], now: float
+    ) -> dict[int, list[range] | None] | None:
+        """Return the new bytes of texts that are sent again, by number; None if it is too early to say."""
+        block = numbers_of(batch).block
+        spans = {}
+        for item, offset in items:
+            earlier = [] if item.crc == NO_TEXT else overlapping(item, self._received.texts_like(block, item))
+            if not earlier:
+                continue
+            ends = sorted({lines.end for _, lines in earlier if lines.end <= item.end})
+            crcs = await self._thread.call(partial(self._crcs, batch, offset, item, ends))
+            same = of_same_text(item, earlier, crcs)
+            # Only a matching CRC ties an item to the file of another author.
+            same = [
+                (entry, lines)
+                for entry, lines in same
+                if entry.block.author == block.author or lines.end in crcs
+            ]
+            authors = {entry.block.author for entry, _ in same}
+            living = {author for author in authors - {block.author} if self._query.is_living(author, now)}
+            if living and now < self._seen_at[batch.root] + DETECTION_SECONDS:
+                return None
+            others = (other for other in unopened if other.origin in authors and other != batch)
+            lacks_batches = not all(map(self.is_opened, others))
+            same = [(entry, lines) for entry, lines in same if entry.block.author not in living]
+            spans[item.number] = new_spans(item, same, lacks_batches=lacks_batches)
+        return spans
+
+    def _add(
+        self, batch: Record, items: list[tuple[Item, int]], spans: dict[int, list[range] | None]
+    ) -> None:
         block, source = numbers_of(batch).block, source_of(batch)
         own = self._host.queues.acknowledged(self._kind, block).get(self._query.name, Marks())
         for item, offset in items:
@@ -111,21 +148,14 @@ class Opener:
                 self._received.add(entry)
             else:
                 self._received.set_source(entry, source)
-            if entry.state not in (State.PENDING, State.WAITING):
-                continue
-            is_first = entry.item is None
-            entry.item = item
-            entry.copies = [(batch, offset), *(copy for copy in entry.copies if self.is_opened(copy[0]))]
-            if is_first and (earlier := overlapping(item, self._received.texts_like(entry))):
-                ends = sorted({lines.end for _, lines in earlier if lines.end <= item.end})
-                crcs = await self._thread.call(partial(self._crcs, batch, offset, item, ends))
-                lacks_batches = any(
-                    other.origin == batch.origin and not self.is_opened(other) for other in unopened
-                )
-                entry.spans = new_spans(item, earlier, crcs, lacks_batches=lacks_batches)
+            if entry.state in (State.PENDING, State.WAITING):
+                if entry.item is None:
+                    entry.spans = spans.get(item.number)
+                entry.item = item
+                entry.copies = [(batch, offset), *(copy for copy in entry.copies if self.is_opened(copy[0]))]
 
     def _entry(self, block: Block, item: Item, source: Source, *, is_skipped: bool) -> Entry:
-        entry = Entry(block, item.number, item.id, source, modified_ns=item.modified_ns)
+        entry = Entry(block, item.number, item.id, source, modified_ns=item.modified_ns, inode=item.inode)
         rule = self._rule_for(item.path)
         if rule is None or is_skipped:
             entry.state = State.SKIPPED
@@ -136,7 +166,7 @@ class Opener:
         if item.folder is not None and item.folder.is_renamed:
             entry.renamed_folder = prefix + item.folder.path
         if item.crc != NO_TEXT:
-            entry.lines = Lines(item.path, item.inode, item.start, item.end, item.crc)
+            entry.lines = Lines.of(item)
         return entry
 
     def _crcs(self, batch: Record, offset: int, item: Item, ends: list[int]) -> dict[int, int]:

@@ -119,6 +119,35 @@ async def test_lines_come_once_after_a_lost_data_folder(start, w, t):
     assert "".join(lines + take(t)) == "1\n2\n3\n"
 
 
+@on(w=WORKER, new=WORKER, t=TRAINER)
+async def test_worker_with_a_new_name_sends_no_line_or_file_twice(start, w, new, t):
+    await new.stop()
+    await begin(w)
+    put(w, "a.bin")
+    append(w, "r.jsonl", "1\n")
+    await trio.sleep(7)
+    await w.stop()
+    append(w, "r.jsonl", "2\n")
+    folder(w).rename(folder(new))
+    await start(new)
+    await trio.sleep(3 * SOON)
+    assert paths(t) == ["new/r.jsonl", "w/a.bin", "w/r.jsonl"] and take(t) == ["2\n", "a.bin", "1\n"]
+    await trio.sleep(5)
+    assert paths(t) == paths(new) == []
+
+
+@on(w=WORKER, twin=WORKER, t=TRAINER)
+async def test_living_worker_from_the_same_image_keeps_its_equal_first_lines(start, w, twin, t):
+    await begin(w)
+    append(w, "r.jsonl", "1\n")
+    await trio.sleep(7)
+    folder(twin).mkdir()
+    (folder(w) / "r.jsonl").rename(folder(twin) / "r.jsonl")  # That gives it the same inode.
+    append(twin, "r.jsonl", "2\n")
+    await trio.sleep(3 * SOON)
+    assert take(t) == ["1\n2\n", "1\n"]
+
+
 # --- files that change ----------------------------------------------------------------------------
 
 

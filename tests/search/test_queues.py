@@ -25,7 +25,7 @@ def test_random_story(seed):
 @pytest.mark.parametrize(
     ("fault", "bug", "seeds"),
     [
-        ("an item was taken twice", (Received, "is_repeat", lambda *_: False), range(1, 20)),
+        ("an item was taken twice", (Received, "originals", lambda *_: []), range(1, 20)),
         ("an item never arrived", (QueueCatalog, "done", lambda *_: 2**1024 - 1), (1, 2)),
         ("an item has not ended", (Engine, "expire", lambda *_: None), (1, 2)),
         (

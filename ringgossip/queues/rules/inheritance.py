@@ -17,7 +17,7 @@ import msgpack
 from ringgossip.queues.rules.catalog import QueueCatalog
 from ringgossip.queues.rules.numbers import Block, pack_bit_sets, unpack_bit_sets
 
-_DETECTION_SECONDS: Final = 30.0  # of a lost member
+DETECTION_SECONDS: Final = 30.0  # of a lost member
 _INHERITED: Final = "/inherited"  # These two keys are no node's name.
 _DONE: Final = "/done"
 
@@ -26,7 +26,7 @@ class Inheritance:
     """What the other inboxes had acknowledged when this one began."""
 
     def __init__(self, packed: bytes, now: float) -> None:
-        self._decide_at = now + _DETECTION_SECONDS
+        self._decide_at = now + DETECTION_SECONDS
         stored = msgpack.unpackb(packed) if packed else {}
         self._taken = {inbox: unpack_bit_sets(sets) for inbox, sets in stored.items()}
 
@@ -35,7 +35,7 @@ class Inheritance:
         return packed
 
     def begin(self, catalog: QueueCatalog, kind: str, now: float) -> None:
-        self._decide_at = now + _DETECTION_SECONDS
+        self._decide_at = now + DETECTION_SECONDS
         others = [inbox for inbox in catalog.inboxes(kind, now) if inbox != catalog.query.name]
         for block in catalog.stated_blocks(kind):
             taken = {inbox: marks.taken for inbox, marks in catalog.acknowledged(kind, block).items()}

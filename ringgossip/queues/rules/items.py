@@ -61,9 +61,9 @@ class Item(NamedTuple):
         return hash_bytes(msgpack.packb((_bytes(self.path), self.modified_ns, self.digest, self.start)))[:16]
 
     @property
-    def ids(self) -> tuple[bytes, bytes]:
-        """The ids under which an inbox may remember this item."""
-        return self.id, first_id(encoded(self))
+    def first_id(self) -> bytes:
+        """The id that 0.13.0 has given this item."""
+        return first_id(encoded(self))
 
 
 def is_json_lines(path: str) -> bool:

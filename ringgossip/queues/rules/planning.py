@@ -58,20 +58,18 @@ class Plan:
         self.due: list[Placement] = []
         self.needless: list[Entry] = []  # They are done, or repeat what was taken.
         self.hindered: dict[Place, Hindrance] = {}
-        self.is_cut_short = False
         self._received = received
         self._conditions = conditions
         self._claimed: set[Place] = set()  # by an earlier item
         self._joinable: dict[Place, list[Entry]] = {}
         self._roots: set[Place] = set()  # of the renamed folders that are due
-        self._files = 0
+        self._placed: set[Entry] = set()
         self._plan(limit)
 
     def _plan(self, limit: int) -> None:
         groups: dict[Group, list[Entry]] | None = None
         for entry in self._received.pending:
-            if self._files >= limit:
-                self.is_cut_short = True
+            if len(self._placed) >= limit:
                 return
             if (group := entry.group) is None:
                 self._plan_file(entry)
@@ -93,7 +91,12 @@ class Plan:
             return True
         if entry.spans == []:  # Until the earlier lines are taken, its file may be their only other copy.
             return not self._is_in_use(entry.place)
-        return self._received.is_repeat(entry, State.TAKEN)
+        return any(original.state is State.TAKEN for original in self._received.originals(entry))
+
+    def _is_under_way(self, entry: Entry) -> bool:
+        """Return whether the same file is in the inbox, or is due, perhaps under another worker's name."""
+        originals = self._received.originals(entry)
+        return any(original.state is State.WAITING or original in self._placed for original in originals)
 
     def _is_in_use(self, place: Place) -> bool:
         return place in self._claimed or self._received.is_waiting_at(place)
@@ -125,7 +128,7 @@ class Plan:
             file.append(entry)
             self._joinable[place] = file
             return
-        if self._is_in_use(place) or self._is_in_renamed_folder(*place):
+        if self._is_in_use(place) or self._is_in_renamed_folder(*place) or self._is_under_way(entry):
             hindrance = Hindrance.PATH_IN_USE
         if hindrance is not Hindrance.NOT_HERE:  # That may be lost for good, and must not block its name.
             self._claimed.add(place)
@@ -134,7 +137,7 @@ class Plan:
         elif not self._conditions.has_failed(place):
             self._joinable[place] = [entry]
             self.due.append(Placement([self._joinable[place]]))
-            self._files += 1
+            self._placed.add(entry)
 
     def _plan_folder(self, group: Group, entries: list[Entry]) -> None:
         place = group.top, group.root
@@ -150,7 +153,7 @@ class Plan:
             self.hindered.setdefault(place, Hindrance.INCOMPLETE)
             return
         hindrance = next(filter(None, map(self._own_hindrance, members)), None)
-        is_in_use = any(self._is_in_use(entry.place) for entry in members)
+        is_in_use = any(self._is_in_use(entry.place) or self._is_under_way(entry) for entry in members)
         if is_in_use or self._is_in_renamed_folder(group.top, f"{group.root}/file"):
             hindrance = Hindrance.PATH_IN_USE
         if hindrance is not Hindrance.NOT_HERE:
@@ -159,7 +162,7 @@ class Plan:
             self.hindered.setdefault(place, hindrance)
         elif not self._conditions.has_failed(place):
             self.due.append(Placement([[entry] for entry in members], group.root))
-            self._files += len(members)
+            self._placed.update(members)
             if group.folder.is_renamed:
                 self._roots.add(place)
 

@@ -5,8 +5,8 @@
 An item is `WAITING` while it is in the folder, and `TAKEN` once its path is empty. Each file of a folder
 has its own number, so a program may take them one by one.
 
-A worker that has lost its data folder sends the files in its outbox again, under new numbers. So a taken item
-is remembered for as long as its file may still be there.
+A worker that has lost its data folder sends the files in its outbox again, under new numbers. If it has
+joined with a token, it has a new name too. So a taken item is remembered while its file may be there.
 """
 
 from collections.abc import Iterable
@@ -46,6 +46,10 @@ class Lines(NamedTuple):
     end: int
     crc: int
 
+    @classmethod
+    def of(cls, item: Item) -> Lines:
+        return cls(item.path, item.inode, item.start, item.end, item.crc)
+
 
 @dataclass(slots=True, eq=False)
 class Entry:
@@ -60,6 +64,7 @@ class Entry:
     state: State = State.PENDING
     changed_at: float = 0.0  # when it arrived, or was taken, in Unix seconds
     modified_ns: int = 0
+    inode: int = 0  # of its file in the outbox
     renamed_folder: str = ""  # the path of the folder that it is part of, if the writer has renamed that in
     lines: Lines | None = None
     lane: int = 0  # the number in the name under which it was staged
@@ -118,9 +123,11 @@ class Received:
         self._marks: dict[Block, Marks] = {}
         self.pending: dict[Entry, None] = {}  # in the order of their delivery
         self._alike: dict[bytes, list[Entry]] = {}  # by item id; several if the item was sent again
-        # By author and path, and by author and inode; then by stream.
+        # By each of `_text_keys`, and then by stream.
         self._texts: dict[tuple[str, str | int], dict[bytes, dict[Entry, None]]] = {}
+        self._has_first_ids = False  # Some items were delivered by 0.13.0, which has stored no inode.
         for entry in stored:
+            self._has_first_ids |= not entry.inode
             self.add(entry)
             if entry.renamed_folder and (entry.folder, entry.renamed_folder) not in self.arrivals:
                 self.emptied[entry.folder, entry.renamed_folder] = None
@@ -216,32 +223,40 @@ class Received:
 
     # --- items that are sent again ----------------------------------------------------------------
 
-    def texts_like(self, entry: Entry) -> list[Entry]:
+    def texts_like(self, block: Block, item: Item) -> list[Entry]:
         """Return the items of other streams that may have lines of the same file."""
+        *of_author, of_any = _text_keys(block.author, Lines.of(item))
         found: dict[Entry, None] = {}
-        for key in _text_keys(entry.block.author, entry.lines):
+        for key in of_author if item.start else (*of_author, of_any):
             for stream, entries in self._texts.get(key, {}).items():
-                if stream != entry.block.stream:
+                if stream != block.stream:
                     found |= entries
         # A pending folder may never be complete, and so stands in for nothing.
         are_certain = (other for other in found if other.state is not State.PENDING or other.group is None)
-        return [other for other in are_certain if other.id != entry.id and other.state is not State.SKIPPED]
+        id_ = item.id if found else b""
+        return [other for other in are_certain if other.id != id_ and other.state is not State.SKIPPED]
 
-    def is_repeat(self, entry: Entry, *states: State) -> bool:
-        """Return whether another stream has had the same file, which is in one of these states."""
-        for id_ in () if entry.item is None else entry.item.ids:
-            for other in self._alike.get(id_, ()):
-                is_other_run = (
-                    other.block.author == entry.block.author and other.block.stream != entry.block.stream
-                )
-                if is_other_run and other.state in states:
-                    return True
-        return False
+    def originals(self, entry: Entry) -> list[Entry]:
+        """Return the items of other streams that are the same file."""
+        if entry.item is None:
+            return []
+        alike = self._alike[entry.id]
+        if self._has_first_ids:
+            alike = [*alike, *self._alike.get(entry.item.first_id, ())]
+        others = (other for other in alike if other.block.stream != entry.block.stream)
+        # Two workers may each unpack the same archive, whose files then have the same times.
+        return [
+            other
+            for other in others
+            if other.block.author == entry.block.author or other.inode in (0, entry.inode)
+        ]
 
 
 def _text_keys(author: str, lines: Lines | None) -> list[tuple[str, str | int]]:
-    """A file that was rotated has another path, and one on a volume may get another inode."""
-    return [] if lines is None else [(author, lines.path), (author, lines.inode)]
+    """A rotated file has another path, one on a volume may get another inode, and a worker another name."""
+    if lines is None:
+        return []
+    return [(author, lines.path), (author, lines.inode), (f"/{lines.path}", lines.inode)]
 
 
 def _discard[K, M, V](table: dict[K, dict[M, V]], key: K, member: M) -> None:

@@ -2,6 +2,9 @@
 
 A worker appends to `rollouts.jsonl`, and its lines leave in several items. Then it loses its data folder, and
 sends the whole file as one. The inbox delivers only what the earlier items lack.
+
+The worker may have a new name by then. But workers from one disk image have the same paths and inodes, and
+may begin with the same lines. So another author's items count only if that author is absent.
 """
 
 from collections.abc import Iterable, Mapping
@@ -16,18 +19,24 @@ def overlapping(item: Item, entries: Iterable[Entry]) -> list[tuple[Entry, Lines
     return [(entry, lines) for entry, lines in texts if lines.start < item.end and item.start < lines.end]
 
 
-def new_spans(
-    item: Item, earlier: list[tuple[Entry, Lines]], crcs: Mapping[int, int], *, lacks_batches: bool
-) -> list[range] | None:
+def of_same_text(
+    item: Item, earlier: list[tuple[Entry, Lines]], crcs: Mapping[int, int]
+) -> list[tuple[Entry, Lines]]:
+    """Return those earlier items that have lines of an item's file.
+
+    `crcs` has the CRC of that file up to each offset inside the item at which an earlier one ends.
+    """
+    return [(entry, lines) for entry, lines in earlier if _is_of_same_text(item, entry, lines, crcs)]
+
+
+def new_spans(item: Item, same: list[tuple[Entry, Lines]], *, lacks_batches: bool) -> list[range] | None:
     """Return the ranges of an item's bytes that are new; None if all are.
 
-    `crcs` has the CRC of its file up to each offset inside it at which an earlier item ends. The items before
-    the first that we remember were done, unless we have never seen them: `lacks_batches`.
+    The items before the first that we remember were done, unless we have never seen them: `lacks_batches`.
     """
-    same = [(entry, lines) for entry, lines in earlier if _is_of_same_text(item, entry, lines, crcs)]
     if not same:
         return None
-    same.sort(key=lambda pair: pair[1].start)
+    same = sorted(same, key=lambda pair: pair[1].start)
     first, first_lines = same[0]
     is_after_done = first.state is State.TAKEN or not lacks_batches
     at = max(item.start, first_lines.start) if is_after_done else item.start
