@@ -164,6 +164,16 @@ async def test_states_of_a_name_that_is_rewritten_all_the_time_leave(start, w, t
 
 
 @pair
+async def test_name_that_was_replaced_unsent_no_longer_waits_for_company(start, w, t):
+    await begin(w)
+    with patch("ringgossip.queues.rules.batching._MIN_PAUSE", 30):
+        for name, text in ("first", ""), ("r", "missed"), ("r", "sent"):
+            put(w, name, text)
+            await trio.sleep(2)
+        assert take(t) == ["first", "sent"]
+
+
+@pair
 async def test_binary_file_that_is_extended_leaves_once_and_is_named_meanwhile(start, w, t):
     await begin(w)
     for _ in range(35):

@@ -115,7 +115,9 @@ class Finishing:
 
     def _judge(self, path: str, found: Found, now: float) -> None:
         before = self._unfinished.pop(path, None)
-        self._finished.pop(path, None)
+        missed = self._finished.pop(path, None)
+        if missed is not None and found.is_renamed and missed.signature.inode != found.signature.inode:
+            self._rewritten_at[path] = now  # It was replaced while it waited for company.
         self._refused.pop(path, None)
         first_seen = now if before is None else before.first_seen
         if before is not None and before.found.signature == found.signature:
