@@ -27,7 +27,7 @@ from ringgossip.queues.inbox_folder import InboxFolder
 from ringgossip.queues.ledgers import InboxLedger
 from ringgossip.queues.opening import Opener
 from ringgossip.queues.placing import Placed, Placer, still_staged
-from ringgossip.queues.rules.finishing import PATIENCE
+from ringgossip.queues.rules.finishing import OVERDUE_SECONDS
 from ringgossip.queues.rules.inheritance import Inheritance
 from ringgossip.queues.rules.items import numbers_of
 from ringgossip.queues.rules.numbers import Block, Marks
@@ -373,7 +373,7 @@ class Inbox:
         """Return why items have waited for long, by their absolute paths. That may be no fault."""
         now = trio.current_time()
         hindered = self._hindered.items()
-        return {"/".join(place): why for place, (why, since) in hindered if now >= since + PATIENCE}
+        return {"/".join(place): why for place, (why, since) in hindered if now >= since + OVERDUE_SECONDS}
 
     async def flush(self) -> None:
         """Wait until what programs have taken so far is signed, and the batches that are done have ended."""

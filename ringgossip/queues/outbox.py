@@ -23,7 +23,7 @@ from ringgossip.queues.ledgers import OutboxLedger
 from ringgossip.queues.own_batches import OwnBatches
 from ringgossip.queues.reading import Read, Reader, Refused
 from ringgossip.queues.rules.batching import FULL_BYTES, FULL_ITEMS, MAX_WAIT, pause
-from ringgossip.queues.rules.finishing import HALF_LINE, PATIENCE, QUIET_SECONDS, Finishing, Ready
+from ringgossip.queues.rules.finishing import HALF_LINE, OVERDUE_SECONDS, QUIET_SECONDS, Finishing, Ready
 from ringgossip.queues.rules.items import Folder, is_json_lines, numbers_of
 from ringgossip.queues.rules.numbers import STREAM_BYTES, Marks
 from ringgossip.queues.rules.sent import Sent, SentItems
@@ -375,7 +375,7 @@ class Outbox:
         for sent in self._batches.unpacked():
             if self._batches.is_unreadable(sent):
                 reasons[sent.item.path] = _LOST
-            elif self._batches.no_room and now >= self._full_since + PATIENCE:
+            elif self._batches.no_room and now >= self._full_since + OVERDUE_SECONDS:
                 reasons[sent.item.path] = self._batches.no_room
         self._watch.report(reasons | self._unwanted(now))
 
@@ -384,7 +384,7 @@ class Outbox:
         queues, kind = self._host.queues, self.share.kind
         inboxes = queues.inboxes(kind, now) if self._items.open else []
         why = "the `match` of no inbox selects it" if inboxes else f"no node has an inbox for {kind}"
-        old = self._query.wall(now) - PATIENCE
+        old = self._query.wall(now) - OVERDUE_SECONDS
         unwanted = (
             sent
             for block in self._items.open

@@ -26,7 +26,7 @@ from ringgossip.queues.rules.writers import Writer
 QUIET_SECONDS: Final = (
     3600.0  # after which an unchanged file counts as closed, if nothing shows whether it is
 )
-PATIENCE: Final = 60.0  # seconds, after which `status` names what waits
+OVERDUE_SECONDS: Final = 60.0  # after which `status` names what waits
 HALF_LINE: Final = "its last line is incomplete, and only the lines before it were sent"
 _WRITER_POLL: Final = 0.5  # seconds
 _BRIEFLY: Final = 0.5  # A temporary file that had a `chmod` looks like a renamed one, but does not stay.
@@ -111,7 +111,7 @@ class Finishing:
         if has_late_ones:
             self._finished = dict(sorted(self._finished.items(), key=lambda file: file[1].turn))
         recent = self._rewritten_at.items()
-        self._rewritten_at = {path: at for path, at in recent if now < at + PATIENCE}
+        self._rewritten_at = {path: at for path, at in recent if now < at + OVERDUE_SECONDS}
 
     def _judge(self, path: str, found: Found, now: float) -> None:
         before = self._unfinished.pop(path, None)
@@ -232,10 +232,10 @@ class Finishing:
 
     def overdue(self, now: float) -> dict[str, str]:
         """Return why each file has been unfinished for long."""
-        stuck = (path for path, since in self._half_lines.items() if now >= since + PATIENCE)
+        stuck = (path for path, since in self._half_lines.items() if now >= since + OVERDUE_SECONDS)
         reasons = dict.fromkeys(stuck, HALF_LINE)
         for path, file in self._unfinished.items():
-            if now >= file.first_seen + max(PATIENCE, self._settle_seconds):
+            if now >= file.first_seen + max(OVERDUE_SECONDS, self._settle_seconds):
                 why = "a program has it open for writing" if file.is_open else "a program keeps changing it"
                 if path in self._folders:
                     why += ", and the rest of its folder waits for it"

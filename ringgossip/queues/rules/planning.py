@@ -130,7 +130,7 @@ class Plan:
             return
         if self._is_in_use(place) or self._is_in_renamed_folder(*place) or self._is_under_way(entry):
             hindrance = Hindrance.PATH_IN_USE
-        if hindrance is not Hindrance.NOT_HERE:  # That may be lost for good, and must not block its name.
+        if hindrance is not Hindrance.NOT_HERE:  # That may never return, and must not block its name.
             self._claimed.add(place)
         if hindrance is not None:
             self.hindered.setdefault(place, hindrance)
