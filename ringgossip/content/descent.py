@@ -15,6 +15,7 @@ other half of the rules that delete: how many copies must exist elsewhere before
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from ringgossip.content.batches import is_batch
 from ringgossip.content.record import EPOCH, FILE_EPOCH, Record
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
@@ -62,6 +63,8 @@ def descent(earlier: Record, later: Record) -> Descent:
     kind = KINDS[later.kind]
     if kind.has_games:
         return _descent_of_games(earlier, later)
+    if is_batch(later.name):  # Its author keeps track of the items, so no holder keeps an earlier batch.
+        return Descent.CONTINUES
     if kind.live:
         return Descent.OTHER_FOLDER if _is_from_other_folder(earlier, later) else Descent.CONTINUES
     return _descent_of_finished_file(earlier, later)

@@ -12,8 +12,9 @@ Three rules hold throughout:
 | a file is finished | `rules/finishing.py`, `rules/writers.py` | `scanning.py` |
 | it is read, and gets a number | `rules/items.py`, `rules/sent.py` | `reading.py`, `outbox.py` |
 | it is published in a batch | `rules/batching.py` | `batch_files.py`, `own_batches.py` |
-| each inbox puts it into its folder | `rules/received.py`, `rules/repeats.py` | `inbox.py`, `placing.py` |
-| a program takes it, and the inbox signs that | `rules/statements.py` | `inbox_folder.py`, `inbox.py` |
+| an inbox skips what it has had | `rules/repeats.py`, `rules/inheritance.py` | `opening.py` |
+| it puts the item into its folder | `rules/received.py`, `rules/planning.py` | `inbox.py`, `placing.py` |
+| it is taken, and acknowledged | `rules/statements.py` | `inbox_folder.py`, `acknowledging.py` |
 | it is done, and its file is deleted | `rules/catalog.py` | `deleting.py`, `outbox.py` |
 
 `rules/numbers.py` and `rules/items.py` have the formats, `ledgers.py` what each side stores, and
@@ -23,7 +24,8 @@ Three rules hold throughout:
 from ringgossip.queues.host import FolderWatch, Host
 from ringgossip.queues.inbox import Inbox
 from ringgossip.queues.outbox import Outbox
+from ringgossip.queues.own_batches import NO_ROOM
 from ringgossip.queues.rules.catalog import QueueCatalog
 from ringgossip.queues.rules.overview import queues_to_json
 
-__all__ = ["FolderWatch", "Host", "Inbox", "Outbox", "QueueCatalog", "queues_to_json"]
+__all__ = ["NO_ROOM", "FolderWatch", "Host", "Inbox", "Outbox", "QueueCatalog", "queues_to_json"]

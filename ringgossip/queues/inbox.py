@@ -33,6 +33,7 @@ from ringgossip.queues.rules.items import numbers_of
 from ringgossip.queues.rules.numbers import Block, Marks
 from ringgossip.queues.rules.planning import Conditions, Placement, Plan
 from ringgossip.queues.rules.received import Entry, Place, Received, State
+from ringgossip.queues.stuck_batches import StuckBatches
 from ringgossip.results import InboxItem
 from ringgossip.storage.files.disk import store_error
 
@@ -61,6 +62,7 @@ class Inbox:
         self._run_command = run_command
         self._thread = host.pools.for_folder()[0]
         self._acknowledger = Acknowledger(kind, host)
+        self._stuck = StuckBatches(kind, host, self._thread)
         self._received = Received(())
         self._opener = Opener(kind, host, self._received, self._thread, self._rule_for)
         self._folders: dict[str, InboxFolder] = {}
@@ -94,6 +96,7 @@ class Inbox:
         while not self._query.knows_own_records(trio.current_time()):
             await trio.sleep(_POLL)
         had_inbox = self._query.record(ArtifactKey(self.kind, self._query.name, PRESENCE_NAME)) is not None
+        self._is_first_run = not had_inbox
         while True:
             try:
                 with ExitStack() as stack:
@@ -132,6 +135,7 @@ class Inbox:
     async def _round(self) -> None:
         received = self._received
         await self._remove_emptied(trio.current_time())
+        await self._stuck.check_one(self._catalog.batches(self.kind), trio.current_time())
         began, now = monotonic(), trio.current_time()
         listed = self._catalog.batches(self.kind)
         self._acknowledger.acknowledge(received, listed, now)
@@ -199,7 +203,7 @@ class Inbox:
             is_informed = contacts.is_settled and (contacts.has_compared or contacts.has_read_bucket)
             if not is_informed and now < self._begin_by:
                 return False
-            self._inheritance.begin(self._catalog, self.kind, now)
+            self._inheritance.begin(self._catalog, self.kind, now, is_first_run=self._is_first_run)
         if self._is_new or not self._inheritance.is_decided:
             living = {member.name for member in query.members() if member.is_live}
             if self._inheritance.decide(living.__contains__, now) or self._is_new:

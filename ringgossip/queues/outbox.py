@@ -32,6 +32,7 @@ from ringgossip.queues.scanning import Scanner
 
 _POLL: Final = 0.5  # seconds between checks of what is done
 _POLL_PER_BATCH: Final = 0.0002  # Each check visits all batches.
+_ROUNDS_PER_RESERVE: Final = 100
 _ARRIVAL_POLL: Final = 0.1
 _FLUSH_POLL: Final = 0.05
 _RETRY: Final = 5.0
@@ -130,6 +131,8 @@ class Outbox:
         finally:
             await self._store()
         if is_round:
+            if self._rounds % _ROUNDS_PER_RESERVE == 0:
+                await self._batches.keep_reserve()
             self._rounds += 1
             self._report()
 
@@ -213,6 +216,8 @@ class Outbox:
         now = trio.current_time()
         in_memory = {}
         for ready in due:
+            if self._holds_back_folder(ready, outcomes):
+                continue
             reads = {
                 path: outcomes[path] for path in ready.files if self._is_sendable(path, ready, outcomes[path])
             }
@@ -241,15 +246,31 @@ class Outbox:
         outcomes: dict[str, Read | Refused | None] = {}
         size = 0
         for ready in due:
-            is_renamed_in = ready.folder is not None and ready.folder.is_certain
             for path, found in ready.files.items():
                 size += found.signature.size
-                earlier = None if is_renamed_in else self._items.latest(path)
+                earlier = self._items.latest(path)
                 try:
                     outcomes[path] = self._reader.read(path, found, earlier, keep=size <= FULL_BYTES)
                 except OSError as error:
                     outcomes[path] = Refused(f"it cannot be read: {error.strerror}")
         return outcomes
+
+    def _holds_back_folder(self, ready: Ready, outcomes: dict[str, Read | Refused | None]) -> bool:
+        """A trainer could not tell that an episode lacks its truncated frame. Only secrets are left out."""
+        if ready.folder is None or not ready.folder.is_renamed:
+            return False
+        is_whole = True
+        for path, found in ready.files.items():
+            outcome = outcomes[path]
+            if outcome is None:
+                self._finishing.hold_back(path, found.signature, "")
+                self._scanner.check(path)
+                is_whole = False
+            elif isinstance(outcome, Refused) and not outcome.is_secret:
+                why = f"{outcome.why}, and the rest of its folder waits for it"
+                self._finishing.hold_back(path, found.signature, why)
+                is_whole = False
+        return not is_whole
 
     def _is_sendable(self, path: str, ready: Ready, outcome: Read | Refused | None) -> bool:
         """Note what reading a file has shown; return whether it makes an item."""

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.log import log
-from ringgossip._base.text import bytes_text, count_text, names_text
+from ringgossip._base.text import count_text, names_text
 from ringgossip.config import ShareFolder
 from ringgossip.content.batches import batch_name
 from ringgossip.content.record import Record
@@ -18,19 +18,21 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.net.thread_pools import Workers
 from ringgossip.queues.batch_files import Origins, is_intact, pack, read_items
 from ringgossip.queues.host import Host, Publish
+from ringgossip.queues.reserve import Reserve
 from ringgossip.queues.rules import batching
 from ringgossip.queues.rules.batching import FULL_BYTES, OwnBatch
 from ringgossip.queues.rules.items import Item, numbers_of
 from ringgossip.queues.rules.numbers import Block, batch_metadata, bit_of, bits_of
 from ringgossip.queues.rules.sent import FileState, Sent, SentItems
+from ringgossip.queues.stuck_batches import StuckBatches
 from ringgossip.storage.files.disk import free_bytes, remove
 
+NO_ROOM: Final = "has no room for a copy of the next item"
 _REUSE_SECONDS: Final = 2.0  # If a new batch takes a slot in this time, the old one needs no tombstone.
 _PARTLY_DONE_SECONDS: Final = 3.0
 _LOST_SECONDS: Final = 60.0  # for a holder of a batch to make itself known
-_CHECK_SECONDS: Final = 5.0  # until we hash a batch that no inbox has fetched
-_RECHECK_SECONDS: Final = 30.0
 _RETRY: Final = 5.0
+_MIN_BYTES: Final = 1 << 20  # The index needs some room too.
 
 
 class OwnBatches:
@@ -56,6 +58,8 @@ class OwnBatches:
         self._publish = publish
         self._send_anew = send_anew
         self._batches: dict[str, OwnBatch] = {}  # by name
+        self._stuck = StuckBatches(share.kind, host, thread)
+        self._reserve = Reserve(host.store.data, share.kind)
         self._ages = count()
         self._last_name = ""
         self._free_since: dict[str, float] = {}  # of the obsolete batches
@@ -112,7 +116,7 @@ class OwnBatches:
     def _add(self, record: Record) -> OwnBatch:
         now = trio.current_time()
         self._free_since.pop(record.name, None)
-        self._batches[record.name] = OwnBatch(record, next(self._ages), now, now + _CHECK_SECONDS)
+        self._batches[record.name] = OwnBatch(record, next(self._ages), now)
         return self._batches[record.name]
 
     def refresh(self) -> None:
@@ -162,13 +166,12 @@ class OwnBatches:
 
     async def pack(self, items: list[Sent], in_memory: Mapping[Sent, bytes]) -> bool:
         """Publish as many of these items as fit; return False if none does. Raises `OperationFailed`."""
-        allowed = await self._allowance()
+        allowed = await self._allowance(items[0].item.size)
         if allowed < FULL_BYTES:
             await self._release_caches()
         chosen = batching.first_batch(items, min(allowed, FULL_BYTES))
         if chosen[0].item.size > allowed:
-            size = bytes_text(chosen[0].item.size)
-            self.no_room = f"{self._host.store.data} has no room for a copy of the next item, of {size}"
+            self.no_room = f"{self._host.store.data} {NO_ROOM}"
             return False
         self.no_room = ""
         store, block = self._host.store, chosen[0].block
@@ -191,11 +194,22 @@ class OwnBatches:
         self._note_unreadable(set(chosen).difference(packed))
         return True
 
-    async def _allowance(self) -> int:
+    async def _allowance(self, wanted: int) -> int:
+        """Return how many bytes the next batch may have. Give up the reserve if that is below `wanted`."""
         store = self._host.store
-        room, free = await self._thread.call(lambda: (store.room(), free_bytes(store.data)))
         cached = sum(batch.record.size for batch in self._batches.values() if batch.is_here and batch.open)
-        return batching.allowance(room=room, free=free, cached=cached)
+
+        def allowance() -> int:
+            return batching.allowance(room=store.room(), free=free_bytes(store.data), cached=cached)
+
+        allowed = await self._thread.call(allowance)
+        if allowed < max(wanted, _MIN_BYTES) and not cached:
+            await self._thread.call(self._reserve.release)
+            return await self._thread.call(allowance)
+        return allowed
+
+    async def keep_reserve(self) -> None:
+        await self._thread.call(lambda: self._reserve.keep(self._host.store.room()))
 
     async def _release_caches(self) -> None:
         """Give up our copies of the batches that an inbox has, and whose files are still in the outbox."""
@@ -267,11 +281,7 @@ class OwnBatches:
         """
         now = trio.current_time()
         living = [inbox for inbox in inboxes if self._query.is_living(inbox, now)]
-        stuck = (batch for batch in self._batches.values() if batch.is_here and not batch.is_elsewhere)
-        first = min(stuck, key=lambda batch: batch.check_at, default=None)
-        if living and first is not None and now >= first.check_at:
-            first.check_at = now + _RECHECK_SECONDS
-            await self._thread.call(partial(is_intact, self._host.store, first.record))
+        await self._stuck.check_one((batch.record for batch in self._batches.values() if batch.open), now)
         self._give_up_lost(now, are_all_here=len(living) == len(inboxes))
         rest = batching.rests(self._items, self._batches.values(), now)
         if rest := [sent for sent in rest if now >= self._unreadable.get(sent, now)]:

@@ -24,6 +24,7 @@ from ringgossip.storage.files.disk import read_bytes
 from ringgossip.storage.files.secret_scopes import Area, scope_in
 from ringgossip.storage.files.secret_search import KeyTest, search
 
+_GZIP: Final = b"\x1f\x8b"
 _SEARCH_BYTES: Final = 1 << 16  # at a time, for the end of the last whole line
 _MAX_LINE_BYTES: Final = 64 << 20  # of a last line without a line break
 
@@ -80,7 +81,8 @@ class Reader:
         head = os.pread(fd, min(size, SAMPLE_BYTES), 0)
         tail = os.pread(fd, min(size, SAMPLE_BYTES), max(0, size - SAMPLE_BYTES))
         is_lines = is_json_lines(path) and is_log("", head + b"\n", tail)
-        is_text = is_lines or is_log("", head, tail)
+        # Each `gzip.open(path, "a")` adds a member, which can be read alone.
+        is_text = is_lines or is_log("", head, tail) or head.startswith(_GZIP)
         is_open = found.writer in (Writer.CERTAIN, Writer.LIKELY)
         start, crc_before = _sent_part(file, signature, earlier) if is_text else (0, 0)
         end = size
@@ -126,8 +128,8 @@ def _sent_part(file: BinaryIO, found: Signature, earlier: Sent | None) -> tuple[
         is_same_file = found.inode == earlier.inode
     if not is_same_file or not (has_grown or is_lines):
         return nothing
-    around_end = os.pread(file.fileno(), 2, item.end - 1)
-    if not (is_lines or around_end.startswith(b"\n")):
+    around_end = os.pread(file.fileno(), 3, item.end - 1)
+    if not (is_lines or around_end.startswith(b"\n") or around_end[1:] == _GZIP):
         return nothing
     if copy_hashed(file, item.start, item.size) != item.digest:
         return nothing
@@ -136,7 +138,7 @@ def _sent_part(file: BinaryIO, found: Signature, earlier: Sent | None) -> tuple[
         crc = crc_of(file, 0, item.end)
         if item.crc not in (crc, NO_TEXT):
             return nothing
-    if around_end[:1] != b"\n" and around_end[1:] == b"\n":  # A program that puts it before each line.
+    if around_end[:1] != b"\n" and around_end[1:2] == b"\n":  # A program that puts it before each line.
         return item.end + 1, crc32(b"\n", crc)
     return item.end, crc
 

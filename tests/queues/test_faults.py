@@ -145,7 +145,7 @@ async def test_restored_data_folder_uses_no_number_twice(start, w, t):
     await trio.sleep(2 * SOON)
     assert take(t) == ["a", "b", "c"]
     await trio.sleep(SOON)
-    assert paths(t) == paths(w) == []
+    assert paths(t) == paths(w) == [] and stored_bytes(t) == 0
 
 
 # --- disks ----------------------------------------------------------------------------------------
@@ -180,6 +180,21 @@ async def test_full_outbox_sends_more_than_it_has_room_for(start, w, t):
             await trio.sleep(1)
             assert stored_bytes(w) < 200_000
     assert len(paths(t)) == 20
+
+
+@pair
+async def test_outbox_whose_disk_has_no_byte_left_sends_from_its_reserve(start, w, t):
+    folder(w).mkdir()
+    await trio.sleep(SOON)
+    reserve = w.data / "queues/rollouts.reserve"
+    size = reserve.stat().st_size
+    with (
+        patch("ringgossip.queues.own_batches.free_bytes", lambda _: 0 if reserve.exists() else size),
+        patch.object(w.peer._engine.store, "room", lambda: 0),
+    ):
+        put(w, "a")
+        await trio.sleep(5)
+    assert take(t) == ["a"]
 
 
 @pair

@@ -1,5 +1,6 @@
 """Whatever a program does in an outbox, its data leaves, and nothing unsent is deleted. Virtual time."""
 
+import gzip
 import shutil
 import sqlite3
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 import trio
 
 from ringgossip.storage.files import openers
+from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.queues import TRAINER, WORKER, folder, paths, put, take
 from tests.helpers.virtual.scenarios import on, problems
 
@@ -72,6 +74,32 @@ def test_lines_that_pile_up_arrive_as_one_file(tmp_path, name):
         assert "".join(texts + take(t)) == "".join(f"{number}\n" for number in range(25))
 
     story(tmp_path)
+
+
+@pair
+async def test_lines_leave_while_other_files_keep_settling(start, w, t):
+    await begin(w)
+    with (folder(w) / "r.jsonl").open("w", buffering=1) as file:
+        for number in range(8):
+            (folder(w) / f"{number}.bin").write_bytes(b"\0")
+            for _ in range(2):
+                await virtual_time.next_tick()
+                file.write("1\n")
+                await trio.sleep(0.5)
+    assert "w/r.jsonl" in paths(t)
+
+
+@pair
+async def test_members_that_are_appended_to_a_gzip_file_come_once(start, w, t):
+    await begin(w)
+    for line in ("1\n", "2\n"):
+        with gzip.open(folder(w) / "r.jsonl.gz", "at") as file:
+            file.write(line)
+        await trio.sleep(7)
+    for line in (b"1\n", b"2\n"):
+        assert gzip.decompress((folder(t) / "w/r.jsonl.gz").read_bytes()) == line
+        take(t)
+        await trio.sleep(2)
 
 
 @pair
@@ -233,6 +261,19 @@ async def test_file_is_deleted_only_after_its_close_event(start, w, t):
 
 
 @pair
+async def test_file_that_is_renamed_while_it_is_written_waits_for_its_close(start, w, t):
+    with without_leases():
+        await begin(w)
+        with (folder(w) / "r.tmp").open("wb", buffering=0) as file:
+            file.write(b"\0")
+            (folder(w) / "r.tmp").rename(folder(w) / "r.bin")
+            await trio.sleep(20)
+            file.write(b"\1")
+        await trio.sleep(8)
+        assert take(t) == ["\0\1"]
+
+
+@pair
 async def test_file_that_is_opened_again_stays_although_nothing_is_written_yet(start, w, t):
     with without_leases():
         await begin(w)
@@ -300,6 +341,18 @@ async def test_folder_waits_for_the_earlier_one_with_its_name(start, w, t):
     shutil.rmtree(folder(t) / "w/episode")
     await trio.sleep(3)
     assert len(paths(t)) == 3
+
+
+@pair
+async def test_folder_waits_for_its_truncated_file(start, w, t):
+    await begin(w)
+    put(w, "episode.tmp/half.parquet", "PAR1" + "x" * 100)
+    put_folder(w, "episode", 2)
+    await trio.sleep(SOON)
+    assert paths(t) == [] and "the rest of its folder waits" in problems(w)["not_published"]
+    (folder(w) / "episode/half.parquet").unlink()
+    await trio.sleep(3)
+    assert len(paths(t)) == 2
 
 
 @pair

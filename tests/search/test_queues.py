@@ -10,12 +10,17 @@ from tests.search.playing import Play
 from tests.search.queues import draw_queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
-# Folders and open lines; a worker that is killed as a second inbox joins; wrong clocks.
-GATE = (7, 10, 11)
+# Folders and open lines; a worker that is killed as a second inbox joins; wrong clocks; a silently
+# damaged copy on the only holder.
+GATE = (7, 10, 11, 1055)
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=() if seed in GATE else pytest.mark.release) for seed in range(1, 41)]
+    "seed",
+    [
+        pytest.param(seed, marks=() if seed in GATE else pytest.mark.release)
+        for seed in (*range(1, 41), 1055, 1061, 1067, 1071, 1167)
+    ],
 )
 def test_random_story(seed):
     assert Play(draw_queue(seed), seed).run() == []

@@ -6,6 +6,7 @@ from typing import Any
 
 from ringgossip._base.log import log
 from ringgossip.problems import Problem, problem
+from ringgossip.queues import NO_ROOM
 
 MAX_SKIPPED = 1000  # Most skipped files that are tracked for one `share:` entry.
 MAX_LISTED = 100  # Most skipped files that are listed in `status` and in the log.
@@ -62,6 +63,8 @@ class Skipped:
         path, why = next(iter(files.items()))
         more = f" (and {len(files) - 1} more)" if len(files) > 1 else ""
         remedy = "correct or move the file, or list it in `exclude:` of its share"
+        if why.endswith(NO_ROOM):
+            remedy = "free some space"
         if why.startswith(UNREADABLE_FOLDER):
             remedy = "create it or make it readable; if it has moved, restart the peer with its new path"
         remedy += "; `ringgossip status` on that node names all" if more else ""

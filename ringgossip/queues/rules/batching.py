@@ -36,7 +36,6 @@ class OwnBatch:
     record: Record
     age: int  # Later batches have a higher one.
     changed_at: float  # when an item of it was last done
-    check_at: float  # when our copy is hashed, if no inbox has fetched it by then
     open: int = -1  # its numbers that are not done, as of `changed_at`
     partly_done_at: float = math.inf
     is_here: bool = True

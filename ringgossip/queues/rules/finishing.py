@@ -11,7 +11,8 @@ A binary file that a program extends, and closes in between, waits until that en
 each other's data.
 
 A finished file waits for closed files that were written earlier and have yet to settle, so that a manifest
-follows its data. The files of a folder leave together.
+follows its data. One that goes on changing does not, since it would always be the latest. The files of a
+folder leave together.
 """
 
 import math
@@ -70,7 +71,6 @@ class Ready(NamedTuple):
 class _Unfinished(NamedTuple):
     found: Found
     last_closed: Found | None
-    first_seen: float  # the first state that is not sent
     settles_at: float
     changed_at: float
     check_at: float
@@ -84,6 +84,8 @@ class Finishing:
         self._settle_seconds = settle_seconds
         self._unfinished: dict[str, _Unfinished] = {}
         self._finished: dict[str, Found] = {}  # in the order in which they are to be sent
+        self._unordered: set[str] = set()  # those of them that leave although they go on changing
+        self._first_seen: dict[str, float] = {}  # the first state that is not sent
         self._folders: dict[str, NewFolder] = {}  # by the path of each file
         self._rewritten_at: dict[str, float] = {}  # of the names that are rewritten all the time
         self._refused: dict[str, tuple[Signature, str]] = {}
@@ -119,7 +121,8 @@ class Finishing:
         if missed is not None and found.is_renamed and missed.signature.inode != found.signature.inode:
             self._rewritten_at[path] = now  # It was replaced while it waited for company.
         self._refused.pop(path, None)
-        first_seen = now if before is None else before.first_seen
+        self._unordered.discard(path)
+        first_seen = self._first_seen.setdefault(path, now)
         if before is not None and before.found.signature == found.signature:
             changed_at = before.changed_at
             settles_at = before.settles_at
@@ -150,14 +153,14 @@ class Finishing:
             self._folders[path].files[path] = found if is_finished else None
         if is_finished:
             self._finished[path] = found
+            if is_open or is_busy_name or not (found.is_renamed or now >= settles_at):
+                self._unordered.add(path)
             return
         check_at = now + _WRITER_POLL if is_open else settles_at
         if now < overdue_at:
             check_at = min(check_at, overdue_at)
         last_closed = last_closed if is_open else found
-        self._unfinished[path] = _Unfinished(
-            found, last_closed, first_seen, settles_at, changed_at, check_at, is_open
-        )
+        self._unfinished[path] = _Unfinished(found, last_closed, settles_at, changed_at, check_at, is_open)
 
     def _leave_doubtful_folder(self, path: str) -> None:
         """A program is writing in this folder. Unless we saw it renamed in, it is an ordinary one."""
@@ -176,6 +179,8 @@ class Finishing:
         self._finished.pop(path, None)
         self._refused.pop(path, None)
         self._half_lines.pop(path, None)
+        self._unordered.discard(path)
+        self._first_seen.pop(path, None)
         self._leave_folder(path)
 
     def keep_half_line(self, path: str, now: float) -> None:
@@ -187,6 +192,13 @@ class Finishing:
         """Note that a file cannot be sent as it is."""
         self.gone(path)
         self._refused[path] = signature, why
+
+    def hold_back(self, path: str, signature: Signature, why: str) -> None:
+        """Like `refuse`, but its folder waits. Without a reason, the file only has to be checked again."""
+        del self._finished[path]
+        self._folders[path].files[path] = None
+        if why:
+            self._refused[path] = signature, why
 
     def to_check(self, now: float) -> list[str]:
         """Return the files that may be finished by now."""
@@ -203,8 +215,8 @@ class Finishing:
         first_settling = min(settling, default=None)
         seen: set[NewFolder] = set()
         for path, found in self._finished.items():
-            if first_settling is not None and found.turn >= first_settling:
-                return
+            if first_settling is not None and found.turn >= first_settling and path not in self._unordered:
+                continue
             folder = self._folders.get(path)
             if folder is None:
                 yield Ready({path: found})
@@ -235,7 +247,7 @@ class Finishing:
         stuck = (path for path, since in self._half_lines.items() if now >= since + OVERDUE_SECONDS)
         reasons = dict.fromkeys(stuck, HALF_LINE)
         for path, file in self._unfinished.items():
-            if now >= file.first_seen + max(OVERDUE_SECONDS, self._settle_seconds):
+            if now >= self._first_seen[path] + max(OVERDUE_SECONDS, self._settle_seconds):
                 why = "a program has it open for writing" if file.is_open else "a program keeps changing it"
                 if path in self._folders:
                     why += ", and the rest of its folder waits for it"

@@ -5,8 +5,10 @@ evaluator that joins beside a living trainer has another job, and gets all that 
 
 So a new inbox notes what the others have acknowledged, once, when it has first caught up with the catalog.
 It inherits that from each one that is absent. A lost machine seems alive for a while, so the rest is
-*undecided* for half a minute. That also lets an author say what is done. If the author is absent, the
-acknowledgements decide that.
+*undecided* for half a minute.
+
+What all others have had taken was done before this inbox came. But if it was killed before it could note
+that, it has counted since. Then only the author can say what is done, unless the author is absent.
 """
 
 from collections.abc import Callable
@@ -34,12 +36,13 @@ class Inheritance:
         packed: bytes = msgpack.packb({inbox: pack_bit_sets(sets) for inbox, sets in self._taken.items()})
         return packed
 
-    def begin(self, catalog: QueueCatalog, kind: str, now: float) -> None:
+    def begin(self, catalog: QueueCatalog, kind: str, now: float, *, is_first_run: bool) -> None:
         self._decide_at = now + DETECTION_SECONDS
         others = [inbox for inbox in catalog.inboxes(kind, now) if inbox != catalog.query.name]
+        of_done = _INHERITED if is_first_run else _DONE
         for block in catalog.stated_blocks(kind):
             taken = {inbox: marks.taken for inbox, marks in catalog.acknowledged(kind, block).items()}
-            for inbox, bits in (taken | {_DONE: catalog.done(kind, block, others)}).items():
+            for inbox, bits in (taken | {of_done: catalog.done(kind, block, others)}).items():
                 if bits:
                     self._taken.setdefault(inbox, {})[block] = bits
 

@@ -66,6 +66,8 @@ class Writers:
                 history = History(fewer, is_closed=True, is_renamed=history.is_renamed)
             case Event.CLOSED_BY_READER:
                 history = history._replace(openers=fewer)
+            case Event.MOVED_HERE if moved.is_written and moved.openers:
+                history = moved
             case Event.MOVED_HERE:
                 history = History(moved.openers, is_closed=True, is_renamed=True)
             case Event.MOVED_AWAY:
