@@ -27,6 +27,7 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import is_file
 from ringgossip._base.scheduling import release_free_memory
 from ringgossip._base.text import names_text, quoted
+from ringgossip.content.batches import is_batch
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
@@ -170,6 +171,17 @@ async def watch_sources(engine: Engine, is_needed: Callable[[Record], bool]) -> 
                 if ended:
                     keep = ended is not Unlisted.EXPIRED or query.is_pinned(record.key)
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
+            if any(rule.keeps_until_taken for rule in engine.config.deliver):
+                await _discard_ended_batches(engine)
+
+
+async def _discard_ended_batches(engine: Engine) -> None:
+    """An interrupted download is kept for the next version of its name, which for a batch has other items."""
+    query = engine.core.query
+    for record in await engine.pools.folders.call(engine.store.unfinished):
+        if is_batch(record.name) and (query.record(record.key) != record or query.unlisted(record)):
+            discard = partial(engine.store.discard_unfinished, record.root)
+            await engine.pools.bookkeeper(record.root).call(discard)
 
 
 def _unlisted_reasons_of_damaged(engine: Engine) -> dict[Record, Unlisted]:
