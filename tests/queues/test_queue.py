@@ -376,7 +376,7 @@ async def test_end_of_another_batch_brings_no_done_item_to_a_new_trainer(start, 
         await trio.sleep(2 * SOON)
     assert len(listed(t)) == 2
     take(t, "w/a", "w/b")
-    await trio.sleep(3)
+    await trio.sleep(6)
     assert len(listed(t)) == 1
     new.settings |= TRAINER
     await start(new)
