@@ -293,6 +293,7 @@ class Inbox:
             done=cache(self._done),
             undecided=cache(self._inheritance.undecided),
             is_held=cache(lambda batch: self._query.holds(batch) and not self._query.unlisted(batch)),
+            is_lost=cache(lambda batch: bool(self._query.unlisted(batch)) or self._catalog.is_lost(batch)),
             has_failed=lambda place: place in self._failures and now < self._failures[place][1],
         )
         plan = Plan(self._received, conditions, _MAX_AT_ONCE)
@@ -301,7 +302,7 @@ class Inbox:
             place: (hindrance.value, self._hindered.get(place, ("", now))[1])
             for place, hindrance in plan.hindered.items()
         }
-        self._failures = {place: failure for place, failure in self._failures.items() if now < failure[1]}
+        failures = {place: failure for place, failure in self._failures.items() if now < failure[1]}
         wall = self._query.wall(now)
         for entry in plan.needless:
             entry.changed_at = wall
@@ -313,8 +314,9 @@ class Inbox:
             due = [placement for placement in plan.due if placement.place[0] == top]
             placed = await self._place_in(top, due, wall)
             retry_at = -math.inf if placed.lacks_room else now + _RETRY
-            self._failures |= {place: (why, retry_at) for place, why in placed.failures.items()}
+            failures |= {place: (why, retry_at) for place, why in placed.failures.items()}
             has_moved |= bool(placed.new or placed.found)
+        self._failures = failures  # Only now, or `status` would miss a failure while we try again.
         if has_moved and self._received.pending:
             self._is_plan_stale = True
             self._wake.set()

@@ -64,9 +64,9 @@ class Opener:
         ):
             if isinstance(items, str):
                 self.invalid[batch] = items
-            elif batch.origin in held_up or not items:
+            elif batch.origin in held_up:
                 continue
-            elif (spans := await self._spans(batch, items, unopened, now)) is None:
+            elif not items or (spans := await self._spans(batch, items, unopened, now)) is None:
                 held_up.add(batch.origin)
             else:
                 self._opened.add(batch.root)

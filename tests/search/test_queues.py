@@ -19,7 +19,7 @@ GATE = (7, 10, 11, 1055)
     "seed",
     [
         pytest.param(seed, marks=() if seed in GATE else pytest.mark.release)
-        for seed in (*range(1, 41), 1055, 1061, 1067, 1071)
+        for seed in (*range(1, 41), 1055, 1061, 1067, 1071, 1297)
     ],
 )
 def test_random_story(seed):

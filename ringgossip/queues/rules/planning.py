@@ -48,6 +48,7 @@ class Conditions:
     done: Callable[[Block], int]  # the numbers that must not be delivered
     undecided: Callable[[Block], int]
     is_held: Callable[[Record], bool]
+    is_lost: Callable[[Record], bool]
     has_failed: Callable[[Place], bool]  # lately
 
 
@@ -130,7 +131,9 @@ class Plan:
             return
         if self._is_in_use(place) or self._is_in_renamed_folder(*place) or self._is_under_way(entry):
             hindrance = Hindrance.PATH_IN_USE
-        if hindrance is not Hindrance.NOT_HERE:  # That may never return, and must not block its name.
+        # An item that may never return must not block its name. Any other keeps lines in order.
+        copies = (batch for batch, _ in entry.copies)
+        if hindrance is not Hindrance.NOT_HERE or not all(map(self._conditions.is_lost, copies)):
             self._claimed.add(place)
         if hindrance is not None:
             self.hindered.setdefault(place, hindrance)
