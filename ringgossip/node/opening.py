@@ -190,7 +190,7 @@ async def _opened(
                 await await_extension(engine.core, credentials.certificate)
                 tokens = TokenKeeper(peer, credentials.certificate)
                 tokens.check()
-                # The user may delete a token's file and stop us for good, before the next periodic check.
+                # The user may delete a token's file and shut us down before the next periodic check.
                 peer.before_leaving = tokens.check
                 notices = partial(
                     watch_termination,

@@ -9,7 +9,7 @@ whichever is later.** While the key's peer runs, it keeps the token valid, and l
   holder of an ended token can sign new certificates with any date, but no peer has seen them.
 - Neighbours report their leases to each other, so a peer that was off accepts the nodes that joined
   meanwhile. They send the time that is left, so their clocks need not agree.
-- A peer that was off saw nobody. If leases ran out meanwhile, it gives one more day to the nodes that it saw
+- A peer that was off saw no node. If leases ran out meanwhile, it gives one more day to the nodes that it saw
   on its last day with any member. So a cluster survives being switched off for longer than a lease. A node
   that went earlier gets none, because it was absent from a cluster that kept running.
 
