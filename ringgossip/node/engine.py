@@ -16,7 +16,7 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip.config import PeerConfig
-from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import PeerGone
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
@@ -110,6 +110,8 @@ class Engine:
         self.stop_reason: str | None = None
         self.started_at = trio.current_time()
         self.pending = PendingRequests()
+        # The mtimes of the files that `offload` has deleted, by artifact and inode.
+        self.offloaded_files: dict[tuple[ArtifactKey, int], int] = {}
         self._counters: dict[str, int] = {}
         self.faults = Faults()
         self._mailbox = mailbox

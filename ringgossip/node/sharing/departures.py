@@ -197,10 +197,17 @@ class Departures:
         return not change.state.size or any(map(change.state.same_file, states))
 
     def _is_offloaded(self, change: Change) -> bool:
-        """Return whether `offload` has removed the file, which publishes it first."""
+        """Return whether `offload` has removed the file, which publishes it first.
+
+        The name's record shows that also after a restart, but only until the next file is published. A
+        script may offload that one too before our next scan.
+        """
         record = self._listed(change.name)
         if record is None or not record.attrs.has_offloaded_games:
             return False
+        offloaded_mtime = self._engine.offloaded_files.get((record.key, change.file.inode))
+        if offloaded_mtime is not None and offloaded_mtime >= change.state.mtime:
+            return True
         is_without_file = self._engine.core.query.is_detached(record.key)
         return is_without_file and record.attrs.modified_ns >= change.state.mtime
 

@@ -3,10 +3,11 @@
 import os
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import trio
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import quoted
 from ringgossip.content.record import NO_ATTRS, ArtifactKey
 from ringgossip.errors import OperationFailed, UsageError
@@ -21,6 +22,8 @@ from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.published.originals import Original, WriterUnknown
 from ringgossip.storage.store import Store
+
+_MAX_REMEMBERED: Final = 4096  # deleted files; the next scan of a shared folder asks for them
 
 
 async def offload(
@@ -86,6 +89,8 @@ async def offload(
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
     await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.
+    if (signature := original.signature) is not None:
+        put_newest(engine.offloaded_files, (key, signature.inode), signature.mtime, _MAX_REMEMBERED)
     await workers.call(original.delete)
     engine.perform(core.source_deleted(record, trio.current_time()))
     return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": []}

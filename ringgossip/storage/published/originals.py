@@ -63,6 +63,11 @@ class Original:
         """The files that `delete` removes, without a database's empty journals."""
         return list(self._files)
 
+    @property
+    def signature(self) -> Signature | None:
+        """That of the file; None for a folder."""
+        return self._files.get(self.path)
+
     def _scan(self) -> dict[Path, Signature]:
         found = {}
         for path in _walk(self.path) if self.is_folder else [self.path]:

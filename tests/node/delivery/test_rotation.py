@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from ringgossip.node.delivery.destination import Destination
+from ringgossip.node.sharing.departures import Departures
 from ringgossip.node.succession.succession import Succession
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, files, games, play
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose
@@ -190,6 +191,28 @@ def test_games_with_reused_ids_and_equal_winners_all_count(tmp_path, key):
         assert games(a).total() == 100
 
     story(tmp_path)
+
+
+@on(a=READER, b=PLAIN_PLAYER)
+async def test_offloaded_file_is_not_sent_again_if_its_successor_is_published_before_the_scan(start, a, b):
+    scanned = Departures.scanned
+
+    async def after_the_successor(departures, *arguments):
+        while not path.exists() or all(found.root == first.root for found in b.peer.artifacts()):
+            await trio.sleep(0.001)
+        await scanned(departures, *arguments)
+
+    path = play(b, "s.db", "old")
+    await finds(a, "old")
+    with patch.object(Departures, "_is_published", return_value=False):  # as if it had a last, quick write
+        play(b, "s.db", "last")
+        await b.peer.offload("games", path, copies=1)
+        [first] = b.peer.artifacts()
+        with patch.object(Departures, "scanned", after_the_successor):
+            play(b, "s.db", "new")
+            await trio.sleep(3)
+            await b.peer.offload("games", path, copies=1)
+    await finds(a, "old", "last", "new")
 
 
 @on(a=READER, b=PLAIN_PLAYER, c=READER)
