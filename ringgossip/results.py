@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 # --- tuples ---------------------------------------------------------------------------------------
 
 _ATTRIBUTES = ("lost", "fallback", "warning")
+_OF_A_CHECKPOINT = ("step", "identity")
 
 
 class _ArtifactFields(NamedTuple):
@@ -41,6 +42,8 @@ class Artifact(_ArtifactFields, HasJson):
     lost = False  # True if no live member holds any version of this artifact.
     fallback = 0  # The number of the older version that is used while no live member holds this one.
     warning = ""  # from `wait_for`: why this is not the newest version
+    identity = ""  # from `wait_for_checkpoint`: a hash of the checkpoint's weights and configuration
+    step: int | None = None  # likewise: the number in its path
 
     def noted(self, **attributes: object) -> Self:
         """Set attributes that are not part of the tuple, and return the artifact."""
@@ -52,7 +55,7 @@ class Artifact(_ArtifactFields, HasJson):
         """Build an artifact from the output of `as_dict`, ignoring keys that a newer peer adds."""
         known = {**data, "holders": tuple(data["holders"])}
         artifact = cls(**{field: known[field] for field in cls._fields if field in known})
-        return artifact.noted(**{name: data[name] for name in _ATTRIBUTES if name in data})
+        return artifact.noted(**{name: data[name] for name in _ATTRIBUTES + _OF_A_CHECKPOINT if name in data})
 
     @property
     def text(self) -> str:
@@ -62,7 +65,8 @@ class Artifact(_ArtifactFields, HasJson):
     def as_dict(self) -> dict[str, Any]:
         """Return the artifact as JSON-compatible data."""
         fields = {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
-        return fields | {name: getattr(self, name) for name in _ATTRIBUTES}
+        attributes = _ATTRIBUTES + _OF_A_CHECKPOINT if self.identity else _ATTRIBUTES
+        return fields | {name: getattr(self, name) for name in attributes}
 
     def matches(self, filters: Mapping[str, object]) -> bool:
         """Return whether the artifact passes all `filters`: fields, or conditions on metadata.

@@ -133,12 +133,16 @@ class Verbs:
         """
 
     @waiting()
-    def wait_for_checkpoint(self, kind: str, *, after: str = "", timeout: Seconds = 60.0) -> LocalArtifact:
-        """Wait until the newest checkpoint that `deliver:` has placed whole is another than `after`.
+    def wait_for_checkpoint(
+        self, kind: str, name: str = "", *, after: str = "", timeout: Seconds = 60.0
+    ) -> LocalArtifact:
+        """Wait until `deliver:` has placed another whole checkpoint of the model than `after`; return it.
 
-        Pass the `path` of the last result as `after`, or nothing for any checkpoint. That path is the
-        checkpoint's folder or file, and its spelling differs if a save has overwritten it. The other fields
-        describe its main file. Raises `TimedOut`, and `UsageError` without a rule.
+        Pass the `path` of the last result as `after`, or nothing for the newest checkpoint. `name` chooses
+        a model, such as "actor". Later saves do not change what is at `path`. The result also has the
+        checkpoint's `identity` and `step`; its other fields describe the main file.
+
+        Raises `TimedOut`. Raises `UsageError` without a rule, or if a first call needs a `name`.
         """
 
     @waiting()

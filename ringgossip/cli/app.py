@@ -33,7 +33,7 @@ GROUPS = {
     "Publish and fetch": {
         "publish": ("ringgossip.cli.artifacts", "publish a file, and optionally wait for copies"),
         "commit": ("ringgossip.cli.commit", "send the changes in a mirror with --commits as one save"),
-        "wait": ("ringgossip.cli.artifacts", "wait until a file is here, and print its path"),
+        "wait": ("ringgossip.cli.wait", "wait until a file is here, and print its path"),
         "artifacts": ("ringgossip.cli.artifacts", "list the artifacts and their holders"),
         "versions": ("ringgossip.cli.history", "list the available versions of a name"),
         "rollback": ("ringgossip.cli.history", "publish an older version's content as the next version"),

@@ -1,4 +1,4 @@
-"""The commands on artifacts: artifacts, publish, withdraw, wait, sync, drain and explain."""
+"""The commands on artifacts: artifacts, publish, withdraw, sync, drain and explain."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,8 +20,7 @@ from ringgossip._base.text import (
 )
 from ringgossip.cli.members import node_named
 from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
-from ringgossip.cli.output import Bar, count_only, emit, note, print_paths, table
-from ringgossip.errors import UsageError
+from ringgossip.cli.output import Bar, count_only, emit, note, table
 from ringgossip.kind_names import is_named_kind
 
 if TYPE_CHECKING:
@@ -227,104 +226,6 @@ def withdraw_command(
         as_json,
         lambda: f"{ended.text} is withdrawn {which}; files stay where they are.",
     )
-
-
-# --- wait -------------------------------------------------------------------------------------
-
-
-@click.command("wait", epilog=KINDS_HELP)
-@click.argument("kind")
-@click.argument("name", required=False)
-@click.option("--all", "everything", is_flag=True, help="With --delivered: all names that `deliver:` gets.")
-@click.option("--after", metavar="PATH", help="Instead of NAME: the newest checkpoint, once it is not PATH.")
-@click.option("--items", metavar="N", type=int, help="Instead of NAME: the N oldest items in KIND's inbox.")
-@click.option("--origin", metavar="NODE", help="Only versions published by NODE. [default: any node]")
-@click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
-@click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
-@click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
-@click.option("--set-aside", is_flag=True, help="With --all: give up a save whose machine is away.")
-@timeout_option
-@data_option
-@json_option
-def wait_command(
-    kind: str,
-    name: str | None,
-    everything: bool,
-    after: str | None,
-    items: int | None,
-    delivered: bool,
-    set_aside: bool,
-    timeout: float,
-    data: Path | None,
-    as_json: bool,
-    **which: Any,
-) -> None:
-    """Wait until the newest version of NAME is on this node, and print its path.
-
-    The node downloads it even if its placement rules would not. Exit code 1 if it is not here at the timeout;
-    the error says what is known about it. An older version is printed, with a warning, once the newest one's
-    only holder has been away for `repair_after_seconds`, or --set-aside has given it up. That flag also hides
-    this machine's part of a step that lacks another machine's.
-
-    With --after, wait until the newest delivered checkpoint is another than PATH, and print its path. Give
-    what the last call printed, or "" for any checkpoint.
-
-    With --items, wait until N items are in this node's inbox, and print their paths, the oldest first. Delete
-    or move them before the next call. --json adds each one's node and times.
-    """
-    if items is not None:
-        if (
-            everything
-            or delivered
-            or set_aside
-            or any(one is not None for one in (name, after, *which.values()))
-        ):
-            raise UsageError(
-                "--items takes no NAME, --after, --all, --delivered, --set-aside, origin or version"
-            )
-        _wait_for_items(kind, items, timeout, data, as_json)
-        return
-    if set_aside and not everything:
-        raise UsageError("--set-aside needs --all --delivered")
-    if after is not None:
-        if everything or any(one is not None for one in (name, *which.values())):
-            raise UsageError("--after takes no NAME, --all, origin or version")
-        if after and not Path(after).is_absolute():
-            after = str(Path(after).absolute())
-        with local_client(data) as client:
-            newest = client.wait_for_checkpoint(kind, after=after, timeout=timeout)
-        emit({"artifact": newest.as_dict()}, as_json, lambda: newest.path, is_file=True)
-        return
-    if everything or name is None:
-        if not (everything and delivered) or any(one is not None for one in (name, *which.values())):
-            raise UsageError(
-                "give a NAME, --after, --items, or --all --delivered without a name, origin or version"
-            )
-        with local_client(data) as client:
-            found = client.wait_for_all(kind, timeout=timeout, set_aside=set_aside)
-        for warning in dict.fromkeys(one.warning for one in found if one.warning):
-            note(f"warning: {warning}")
-        if not found and not is_named_kind(kind):  # That has a first file, or is a queue.
-            note(f"warning: this node knows of no {kind} to deliver")
-        paths = "\n".join(str(one.path) for one in found)
-        emit({"artifacts": [one.as_dict() for one in found]}, as_json, lambda: paths, is_file=True)
-        return
-    with local_client(data) as client:
-        artifact = client.wait_for(kind, name, timeout=timeout, delivered=delivered, **which)
-    if artifact.warning:
-        note(f"warning: {artifact.warning}")
-    emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
-
-
-def _wait_for_items(kind: str, count: int, timeout: float, data: Path | None, as_json: bool) -> None:
-    if count < 1:
-        raise UsageError(f"--items takes a number from 1, not {count}")
-    with local_client(data) as client:
-        items = client.wait_for_items(kind, count, timeout=timeout)
-    if as_json:
-        emit({"items": items}, as_json, str)
-    else:
-        print_paths([item.path for item in items])
 
 
 # --- sync -------------------------------------------------------------------------------------

@@ -134,6 +134,10 @@ def read_input(file: Path = Path("-")) -> bytes:
 # --- the local peer ---------------------------------------------------------------------------
 
 
+class NoDataFolder(UsageError):
+    """Nothing names a data folder, and no peer has used the default one."""
+
+
 def data_folder(data: Path | None, config: Path | None = None) -> Path:
     """Return `data` if given, else `local_data(config)`. Raises `UsageError` if there is neither."""
     if data is not None:
@@ -141,10 +145,12 @@ def data_folder(data: Path | None, config: Path | None = None) -> Path:
     from ringgossip.config.environment import local_data
 
     if (data := local_data(config)) is None:
-        raise UsageError(
+        error = NoDataFolder(
             "which peer? give its data folder with --data DIR or its node.yaml with --config FILE, "
             "or set RINGGOSSIP_DATA"
         )
+        error.cause = "none has run on the default data folder yet"
+        raise error
     return data
 
 

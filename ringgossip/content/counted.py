@@ -22,7 +22,7 @@ from ringgossip.content.saves import partners_of
 from ringgossip.content.series import numbering_of
 from ringgossip.content.shards import index_of
 
-_MAX_COMPANION_BYTES: Final = 64 << 20  # The largest `tokenizer.json` has about half of that.
+MAX_COMPANION_BYTES: Final = 64 << 20  # The largest `tokenizer.json` has about half of that.
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 
 
@@ -85,7 +85,7 @@ def has_weights(record: Record) -> bool:
     """Return whether a version may be a model by itself, going by its suffix and size."""
     if record.kind != "models":
         return False
-    return record.is_folder or record.size > _MAX_COMPANION_BYTES or has_checkpoint_suffix(record.name)
+    return record.is_folder or record.size > MAX_COMPANION_BYTES or has_checkpoint_suffix(record.name)
 
 
 def may_be_companion(record: Record) -> bool:

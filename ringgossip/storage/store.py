@@ -53,6 +53,7 @@ from ringgossip.storage.files.openers import is_on_volume
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.lending import lend
 from ringgossip.storage.holdings.recently_hashed import is_fresh, read_base, read_fresh
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
@@ -232,6 +233,10 @@ class Store:
         self.is_fresh = partial(is_fresh, self._holdings)
         self.read_fresh = partial(read_fresh, self._holdings)
         self.read_base = partial(read_base, self._holdings)
+        self.lend = partial(lend, self._holdings)
+        self.manifest_with = self._holdings.manifests.get
+        self.min_free_bytes = self._space.min_free_bytes
+        self.allows_reserve = self._space.allows_reserve
         self.room = self._space.room
         self.request_room = self._space.request
         self.request_free = self._space.request_free
@@ -846,6 +851,10 @@ class Store:
         """Return the files of a folder's version, if it is stored. Never blocks."""
         stored = self._holdings.table.version(record)
         return None if stored is None else stored.listing
+
+    def listing_with(self, root: bytes) -> Listing | None:
+        """Return the files of a folder with this root, if we hold a version of it."""
+        return next(map(self.listing, self._holdings.table.records_with(root)), None)
 
     def disposable_copy(self, record: Record, file: Path) -> Path:
         """Return a copy of a version's file that programs may change. The next start deletes it."""

@@ -97,7 +97,7 @@ class Planner:
         self.query = query
         self._all = all_
         self._wake = wake
-        self._listing_of = listing_of
+        self.listing_of = listing_of
         self._scored = ScoredFolders(query, listing_of, self.entry)
         self._collisions = Collisions(query, self.entry)
         self._twins = Twins(query, self.entry)
@@ -469,7 +469,7 @@ class Planner:
         """Return whether a rule excludes a file of a folder, which a link to the replica would show."""
         if not record.is_folder or not rule.exclude:
             return False
-        listing = self._listing_of(record)
+        listing = self.listing_of(record)
         if listing is None:
             return True  # It is on a shared disk, and only the node that stored it has the listing.
         excluded = rule.excluded_inside(record.name)

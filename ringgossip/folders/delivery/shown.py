@@ -47,10 +47,10 @@ class ShownCheckpoints:
         shown = None
         missed: list[Record] = []  # the newest first
         for checkpoint in self._candidates(kind):
-            main = next(filter(self._is_taken, checkpoint.ranked()), None)
+            main = next(filter(self.is_taken, checkpoint.ranked()), None)
             if main is None:
                 continue
-            if (shown := self._if_whole(checkpoint, main)) is not None:
+            if (shown := self.if_whole(checkpoint, main)) is not None:
                 self._last[kind] = shown
                 break
             # If the user has deleted the last steps of a run that diverged, no reader is behind those.
@@ -82,7 +82,7 @@ class ShownCheckpoints:
         if kind in self._last:
             yield self._last[kind].checkpoint
 
-    def _is_taken(self, file: Record) -> bool:
+    def is_taken(self, file: Record) -> bool:
         """Return whether a rule matches a file, and this node has it or does not refuse it."""
         slot = self._planner.slot_of(file.key)
         if slot is None:
@@ -91,7 +91,8 @@ class ShownCheckpoints:
             return True
         return self._query.is_ours(file) or self._query.wants_now_or_later(file)
 
-    def _if_whole(self, checkpoint: Checkpoint, main: Record) -> Shown | None:
+    def if_whole(self, checkpoint: Checkpoint, main: Record) -> Shown | None:
+        """Return a checkpoint if the folder has its main file, and the others that it takes."""
         planner = self._planner
         slot = planner.slot_of(main.key)
         if slot is None or not planner.has(slot, main.root.hex()):
@@ -101,7 +102,7 @@ class ShownCheckpoints:
             return last
         if self._lacks_index(main):
             return None
-        files = list(filter(self._is_taken, self._index.files_of(checkpoint)))
+        files = list(filter(self.is_taken, self._index.files_of(checkpoint)))
         # A slow reader may never get the `last.pt` of this save, if the next has overwritten it.
         for file in filter(self._index.is_current, files):
             other = planner.slot_of(file.key)

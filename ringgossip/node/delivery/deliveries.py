@@ -43,6 +43,7 @@ from ringgossip.kind_names import is_named_kind
 from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.delivery.local_games import LocalGames
+from ringgossip.node.delivery.next_checkpoint import NextCheckpoints
 from ringgossip.node.delivery.written_links import WrittenLinks
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
@@ -50,6 +51,7 @@ from ringgossip.node.publisher import Publisher
 from ringgossip.node.succession.succession import Succession
 from ringgossip.problems import Problem, problem
 from ringgossip.queues import Inbox
+from ringgossip.storage.delivery.version_folders import kinds_with_versions
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.
@@ -77,6 +79,7 @@ class Deliveries:
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
         self.inboxes: dict[str, Inbox] = {}  # by kind
+        self._next_checkpoints: dict[str, NextCheckpoints] = {}  # likewise
         self._stale = trio.Event()
         self._is_all_stale = True
         self._retired = Worklist[ArtifactKey]()
@@ -102,6 +105,13 @@ class Deliveries:
         if not rules:
             raise _no_rule(f"{kind} {name}" if name else kind)
         return [self._destinations[folder] for folder in dict.fromkeys(rule.folder for rule in rules)]
+
+    def next_checkpoints(self, kind: str) -> NextCheckpoints:
+        """Return what answers `wait --after` for a kind."""
+        if kind not in self._next_checkpoints:
+            self._next_checkpoints[kind] = NextCheckpoints(self._engine, kind, lambda: self.getting(kind)[0])
+            self._stale.set()
+        return self._next_checkpoints[kind]
 
     def taking(self, key: ArtifactKey) -> list[Destination]:
         """Like `getting`, for an artifact that has arrived, so that its files are known."""
@@ -178,8 +188,12 @@ class Deliveries:
 
     async def run(self) -> None:
         """Deliver, and run commands, until cancelled."""
-        keep_running, started = self._engine.faults.keep_running, set[Path | str]()
+        keep_running, started = self._engine.faults.keep_running, set[Path | str | NextCheckpoints]()
         try:
+            for kind in await self._engine.pools.chores.call(
+                partial(kinds_with_versions, self._engine.store.data)
+            ):
+                self.next_checkpoints(kind)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "the commands of `deliver:`", self._commands.run)
                 nursery.start_soon(keep_running, "lines written to replicas", self.written_links.run)
@@ -197,6 +211,11 @@ class Deliveries:
                     for kind in [kind for kind in self.inboxes if kind not in started]:
                         started.add(kind)
                         nursery.start_soon(keep_running, f"the inbox of {kind}", self.inboxes[kind].run)
+                    for kept in [kept for kept in self._next_checkpoints.values() if kept not in started]:
+                        started.add(kept)
+                        nursery.start_soon(
+                            keep_running, "deleting the versions that `wait` has kept", kept.run
+                        )
                     while self._retired:
                         for key in self._retired.take(_BATCH):
                             self._mark(key)

@@ -24,7 +24,6 @@ from ringgossip.node.author_folders import AuthorFolders
 from ringgossip.node.delivery.awaited_holders import wait_for_holders
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.delivery.next_checkpoint import next_checkpoint
 from ringgossip.node.delivery.waiting import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
@@ -257,14 +256,18 @@ class VersionVerbs:
         notes = own.copies_of_links({found.path: found.record for found in there})
         return [self._delivered(found, notes.get(found.path) or unread) for found in there]
 
-    async def wait_for_checkpoint(self, kind: str, *, after: str = "", timeout: float = 60.0) -> Artifact:
-        """Return the newest checkpoint in the first folder that gets a kind, once its path is not `after`."""
+    async def wait_for_checkpoint(
+        self, kind: str, name: str = "", *, after: str = "", timeout: float = 60.0
+    ) -> Artifact:
+        """Return a model's next checkpoint, from the first folder that gets its kind."""
         self._engine.require_open()
         kind = self._engine.kind_of(kind)
         if KINDS[kind].has_games:
             raise UsageError(f"{kind} have no checkpoints: wait for a name, or with --all --delivered")
-        record, path = await next_checkpoint(self._deliveries.getting(kind)[0], kind, after, timeout)
-        return artifact_of(self._query.artifact_view(record), None)._replace(path=path)
+        self._deliveries.getting(kind)  # Raises if no rule delivers it.
+        found = await self._deliveries.next_checkpoints(kind).wait(name, after, timeout)
+        artifact = artifact_of(self._query.artifact_view(found.main), None)._replace(path=found.path)
+        return artifact.noted(identity=found.identity, step=found.step)
 
     async def _prepare_jobs(
         self, steps: OwnSteps, folders: list[Destination], set_aside: bool, deadline: float

@@ -7,18 +7,25 @@ The index has models, and the mirrored files of other kinds. It leaves out what 
 text, markers and pointers. `content/counted.py` says which files are one checkpoint.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, count
 from operator import attrgetter
-from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.batches import is_batch
-from ringgossip.content.counted import checkpoint_folder, checkpoint_of, has_weights
+from ringgossip.content.counted import MAX_COMPANION_BYTES, checkpoint_folder, checkpoint_of
+from ringgossip.content.kinds.models import has_checkpoint_suffix
+from ringgossip.content.loading import (
+    is_configuration,
+    is_text,
+    is_training_state,
+    locate,
+    own_words,
+    shard_total,
+)
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import numbers, position
 from ringgossip.content.record import Record, publication_of
@@ -33,9 +40,8 @@ from ringgossip.protocol.context import Context
 _MAX_CHECKPOINTS: Final = 1000  # of a kind
 _MAX_FILES: Final = 4096  # in those, and in a walk through one save
 _OLD_MILLISECONDS: Final = 600_000
-_TEXT: Final = re.compile(r"\.(jsonl?|ya?ml|toml|txt|md|log|out|err|csv|py|sh|sha256)$|\.tfevents\.")
 _RARE_WEIGHTS: Final = (".msgpack", ".npy", ".pb", ".joblib", ".params", ".pdparams", ".eqx")
-_TRAINING_STATE: Final = re.compile(r"optim|^opt(?![a-z])|sched|scaler|rng|training_args", re.IGNORECASE)
+_NOT_A_POLICY: Final = frozenset({"critic", "value", "reward", "ref"})
 
 
 @dataclass(slots=True, eq=False)
@@ -46,20 +52,28 @@ class Checkpoint:
     order: tuple[int, tuple[int, ...], int]  # the newest is greatest
     files: dict[str, Record] = field(default_factory=dict)
 
+    @classmethod
+    def of(cls, file: Record) -> Checkpoint:
+        """Return a checkpoint of only this file."""
+        return cls(file.key, _order_of(file), {file.name: file})
+
     def ranked(self) -> list[Record]:
         """Return the files, beginning with the one that a worker is most likely to load."""
         return sorted(self.files.values(), key=_rank)
 
 
-def _rank(file: Record) -> tuple[bool, bool, int, str]:
-    is_training_state = _TRAINING_STATE.search(basename(file.name)) is not None
-    return is_training_state, not numbering_of(file.name).step, -file.size, file.name
+def _rank(file: Record) -> tuple[bool, bool, bool, bool, int, str]:
+    name = file.name
+    is_auxiliary = any(own_words(component) & _NOT_A_POLICY for component in name.split("/"))
+    # llama.cpp opens the first shard of a GGUF, and ONNX Runtime the graph beside its far larger data.
+    size = 0 if shard_total(name) and not index_of(name) else file.size
+    has_suffix = has_checkpoint_suffix(name)
+    return is_training_state(name), is_auxiliary, not numbering_of(name).step, not has_suffix, -size, name
 
 
 def path_of(file: Record) -> str:
     """Return the name of a file's checkpoint: its step's folder, the folder of its shards, or itself."""
-    path = dirname(file.name) if index_of(file.name) else file.name
-    return (checkpoint_folder(file.name) or path).removesuffix("/")
+    return locate(file.name).path
 
 
 def _order_of(file: Record) -> tuple[int, tuple[int, ...], int]:
@@ -81,12 +95,20 @@ def _is_of_a_run(record: Record) -> bool:
     return record.series != 0 and not KINDS[record.kind].has_games and not is_batch(record.name)
 
 
-def _may_be_loaded(record: Record) -> bool:
-    if not record.size or _TEXT.search(record.name) or is_bundle(record) or named_path(record):
+def may_be_loaded(name: str, size: int) -> bool:
+    """Return whether a file among `models` may hold weights."""
+    if not size or is_text(name) or is_configuration(name):
         return False
-    if record.kind != "models" or has_weights(record):
+    return size > MAX_COMPANION_BYTES or has_checkpoint_suffix(name) or name.endswith(_RARE_WEIGHTS)
+
+
+def _may_be_loaded(record: Record) -> bool:
+    name = record.name
+    if not record.size or is_text(name) or is_bundle(record) or named_path(record):
+        return False
+    if record.kind != "models" or record.is_folder or may_be_loaded(name, record.size):
         return True
-    return record.name.endswith(_RARE_WEIGHTS) or numbering_of(record.name).is_labelled
+    return numbering_of(name).is_labelled and not is_configuration(name)
 
 
 class _Window:
@@ -221,6 +243,11 @@ class Checkpoints:
     def cost_of(self, file: Record) -> int | None:
         """Return the bytes that we received for a version; None if we have not downloaded it in this run."""
         return self._costs.get(file.root)
+
+    def skipped(self, kind: str) -> list[Record]:
+        """Return a tombstone for each recent checkpoint that came and went while this peer was away."""
+        window = self._filled().get(kind)
+        return [] if window is None else list(window.skipped.values())
 
     def skipped_between(self, older: Record, newer: Record) -> dict[str, Record]:
         """Return the tombstones of the steps between two that came and went while this peer was away."""

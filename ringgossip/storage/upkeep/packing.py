@@ -54,6 +54,7 @@ from ringgossip.storage.files.history_entries import Entry, EntryDamaged, write_
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, packed_file
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.history import MAX_CHAIN, SHIFTED_LINKS
+from ringgossip.storage.holdings.lending import lent_files
 from ringgossip.storage.holdings.table import may_have_weights
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
@@ -223,7 +224,8 @@ class Packing:
             return False  # The entry then begins a new chain.
         if base.path.lstat().st_dev != self._holdings.layout.data.stat().st_dev:
             return False  # A dropped base is renamed into the history's folder.
-        if any(file.lstat().st_nlink > 1 for file in _files_of(base)):
+        lent = lent_files(self._holdings.layout.data)
+        if any(found.st_nlink > 1 + lent[found.st_ino] for found in map(Path.lstat, _files_of(base))):
             return False  # A hard link may be the user's file.
         return self._holdings.reader.is_unchanged(base)
 

@@ -114,7 +114,8 @@ async def _play(setup: dict[str, Any], top: Path) -> Seen:
             if "next" in words:
                 found = await peers["b"].wait_for_checkpoint(kind, after=checkpoint, timeout=5)
                 checkpoint = str(found.path)
-                seen[f"{number} wait --after"] = [checkpoint.removeprefix(f"{folders['b']}/")]
+                path = checkpoint.removeprefix(f"{folders['b']}/")
+                seen[f"{number} wait --after"] = [re.sub(r".*/versions/\w+/\w+/", "VERSION/", path)]
             await trio.sleep(_STEP_SECONDS * (1 + words.count("pause")))
             seen[f"{number} files"] = list(_files(folders["b"]))
             seen[f"{number} listed"] = sorted(map(_listed, peers["b"].artifacts()))
