@@ -40,7 +40,7 @@ from ringgossip.protocol.context import Context
 _MAX_CHECKPOINTS: Final = 1000  # of a kind
 _MAX_FILES: Final = 4096  # in those, and in a walk through one save
 _OLD_MILLISECONDS: Final = 600_000
-_RARE_WEIGHTS: Final = (".msgpack", ".npy", ".pb", ".joblib", ".params", ".pdparams", ".eqx")
+_RARE_WEIGHTS: Final = (".checkpoint", ".msgpack", ".npy", ".pb", ".joblib", ".params", ".pdparams", ".eqx")
 _NOT_A_POLICY: Final = frozenset({"critic", "value", "reward", "ref"})
 
 

@@ -110,8 +110,10 @@ class VersionFolders:
         self._staged.mkdir(parents=True)
         try:
             self._staged.chmod(_mode_like(delivered))
+            # `onnx.load` refuses external data that has several hard links.
+            may_link = not any(file.path.endswith(".onnx") for file in files)
             for file in files:
-                if not self._add(file, delivered) and file.is_essential:
+                if not self._add(file, delivered, may_link) and file.is_essential:
                     return False
             self._replace(folder)
         finally:
@@ -124,7 +126,7 @@ class VersionFolders:
             self._delete(folder)
             self._staged.rename(folder)
 
-    def _add(self, file: ModelFile, delivered: Path) -> bool:
+    def _add(self, file: ModelFile, delivered: Path, may_link: bool) -> bool:
         """Stage one file; return False if neither the store nor the delivery folder has it any more."""
         target = self._staged / file.path
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -133,9 +135,10 @@ class VersionFolders:
             target.symlink_to(inner.target)
             return True
         root = bytes.fromhex(file.content.root)
-        if file.size >= _MIN_LINKED_BYTES and self._store.lend(root, inner.path if inner else "", target):
+        is_large = file.size >= _MIN_LINKED_BYTES
+        if may_link and is_large and self._store.lend(root, inner.path if inner else "", target):
             return True
-        reserve = self._store.min_free_bytes if file.size >= _MIN_LINKED_BYTES else 0
+        reserve = self._store.min_free_bytes if is_large else 0
         with suppress(FileNotFoundError, ChunkMissing, ChunkChanged):
             if inner is not None:
                 self._copy_inner(file, target, reserve)

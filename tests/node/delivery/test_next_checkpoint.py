@@ -108,6 +108,14 @@ async def test_kept_version_is_no_copy_and_outside_the_delivered_folder(run: Run
 
 
 @on_peers()
+async def test_onnx_gets_its_graph_and_a_copy_of_its_data(run: Run):
+    graph = b"\x08\x09\x3a\x00\x42\x02\x10\x11"
+    await put(run.folder, {"model.onnx": graph, "model.onnx.data": b"\0" + tensors(1)})
+    path = Path(await Worker(run.b).next())
+    assert path.name == "model.onnx" and path.with_name("model.onnx.data").stat().st_nlink == 1
+
+
+@on_peers()
 async def test_path_changes_with_the_configuration_and_a_rollback_but_not_with_other_files(run: Run):
     worker = Worker(run.b)
     await put(run.folder, pretrained("", 1))
