@@ -7,9 +7,11 @@ of very many, only the lowest. Any node can thus compare two saves without havin
 Each further file of a pattern adds a part too, because ranks die on their own. Notes are no parts.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from posixpath import basename
 from typing import Final
 
 from ringgossip.content.order import pattern_of
@@ -22,6 +24,10 @@ _MAX_COUNTED: Final = 16  # files of one pattern; more would crowd the other par
 _NO_PART: Final = bytes(_HASH_BYTES)  # With this hash, old records mark a folder that has files of ranks.
 _NOT_FOR_PROGRAMS: Final = (".log", ".md", ".png", ".jpg", ".gif", ".mp4")
 _TEXT: Final = (".json", ".jsonl", ".txt", ".yaml", ".yml", ".csv")
+_BESIDE_WEIGHTS: Final = re.compile(
+    r"optim|^opt(?![a-z])|sched|scaler|rng|random_state|training_args|tokenizer|^spiece|\.(jinja|py|toml)$",
+    re.IGNORECASE,
+)
 _QUIET_NS: Final = 5 * 10**9
 
 
@@ -33,6 +39,11 @@ def is_for_people(path: str) -> bool:
 def is_text(path: str) -> bool:
     """Return whether a file has a format for text or for people, and so holds no weights."""
     return path.endswith(_TEXT) or is_for_people(path)
+
+
+def may_be_model(path: str) -> bool:
+    """Return False for a file whose name shows that it is text, a tokenizer, or the state of a trainer."""
+    return not is_text(path) and _BESIDE_WEIGHTS.search(basename(path)) is None
 
 
 def without_notes(times: Mapping[str, int], last_file: str = "") -> list[str]:

@@ -19,6 +19,7 @@ from ringgossip.content.parts import (
     file_names_of,
     is_text,
     lacks_parts,
+    may_be_model,
     parts_of,
     without_notes,
     yields_to,
@@ -116,6 +117,12 @@ def _check_folder(
     before = expected.predecessor
     if before is None:
         return parts
+    has_model = any(has_data[path] and may_be_model(path) for path in has_data)
+    if top.is_symlink() and not has_model and lacks_parts(parts, of=before.attrs.parts):
+        # A program has moved `last` to its next step, and written only the configuration so far.
+        raise _truncated(
+            top, expected, f"leads to a folder without weights, unlike version {before.sequence}"
+        )
     if expected.is_next_run and lacks_parts(before.attrs.parts, of=parts):
         return parts  # It saves other files, such as an adapter instead of the model.
     size = sum(state.st_size for state in files.values())

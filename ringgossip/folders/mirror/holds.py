@@ -4,14 +4,19 @@ A trainer writes `model.pt`, and is killed while it writes `optimizer.pt`. That 
 format check and is not sent. Sending `model.pt` alone would give readers new weights beside an old optimizer.
 So the files that are usually saved with a truncated one are *held* back too.
 
-Earlier saves show which those are. Names change from save to save, so the shapes of saves are compared.
+A model that lacks a shard, or has yet to be renamed (`unfinished_models.py`), is treated like a truncated
+file. It also holds what was saved with it into its folder, because a step without it is of no use.
+
+Earlier saves show which files are usual. Names change from save to save, so their shapes are compared.
 `expected <= shape` means that `shape` has enough files of each pattern for a complete save.
 """
 
 from collections.abc import Mapping
 from itertools import filterfalse
+from posixpath import dirname
 
 from ringgossip._base.bounded import put_newest
+from ringgossip.content.counted import checkpoint_folder
 from ringgossip.content.order import pattern_of
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import MAX_PATTERNS, Shape, last_part, total
@@ -40,17 +45,29 @@ class Holds:
             save = self._unsent.saves[truncated]
             if truncated in save.files:
                 self._note_truncated(truncated, save)
-                partners = self._partners_of(truncated, save)
+                partners = [*self._partners_of(truncated, save), *self._rest_of_step(truncated, save)]
                 held |= dict.fromkeys(filterfalse(self._unsent.failed_check, partners), truncated)
         self._unsent.hold(held, now)
 
     def reasons(self, now: float) -> dict[str, str]:
         """Return name -> reason for the held files, for `status`."""
-        return {
-            name: f"it was saved with {truncated}, which is truncated"
-            for name, truncated in self._unsent.held.items()
-            if self._changes.has_settled(truncated, now)  # Until then its writer may go on.
-        }
+        flaws = ((name, other, self._flaw_of(other, now)) for name, other in self._unsent.held.items())
+        return {name: f"it was saved with {other}, which is {flaw}" for name, other, flaw in flaws if flaw}
+
+    def _flaw_of(self, name: str, now: float) -> str:
+        """Return what is wrong with a file that holds others; "" while its writer may still go on."""
+        if name in self._settling.unfinished_models:
+            return "part of an unfinished model" if self._settling.is_abandoned(name) else ""
+        return "truncated" if self._changes.has_settled(name, now) else ""
+
+    def _rest_of_step(self, name: str, save: Save) -> list[str]:
+        """Return the unsent files of a save that are in the step or folder of an unfinished model's file."""
+        if name not in self._settling.unfinished_models or name.endswith("/"):
+            return []
+        unsent = (other for other in save.files if self._unsent.saves.get(other) is save)
+        if step := checkpoint_folder(name):
+            return [other for other in unsent if other.startswith(step)]
+        return [other for other in unsent if dirname(other) == dirname(name) and not other.endswith("/")]
 
     def _note_truncated(self, name: str, save: Save) -> None:
         """Mark a file of `save` as truncated, and update `_first_truncated` if its partners are unknown."""

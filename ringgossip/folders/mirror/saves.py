@@ -32,6 +32,7 @@ from ringgossip.folders.mirror.restarts import EarlierSaves
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch
 from ringgossip.folders.mirror.save_examples import Learner
 from ringgossip.folders.mirror.schedule import Schedule
+from ringgossip.folders.mirror.unfinished_models import is_sibling
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.settling import Settling
 
@@ -52,6 +53,7 @@ class Saves:
         self._holds = Holds(settling, changes, unsent, learner)
         self._schedule = Schedule(settling, changes, unsent, learner.expected)
         self.worth_a_preview = self._schedule.worth_a_preview
+        self._unfinished_models: list[str] = []  # their files in the current save, as of the last scan
         self.last_published = Save()
         self.held: dict[str, str] = {}  # name -> reason, for `status`
 
@@ -80,6 +82,9 @@ class Saves:
         is sent with that save instead, which may be sooner or later. See `FileChanges` for `examined`.
         """
         self._observe(now, examined)
+        self._unfinished_models = list(
+            filter(self.current.files.__contains__, self._settling.unfinished_models)
+        )
         # Publishing takes time. The last save that we handed out is published once none of it is unsent.
         if self._unsent.saves.keys().isdisjoint(self._schedule.last_sent.sent):
             self.last_published = self._schedule.last_sent
@@ -107,6 +112,9 @@ class Saves:
         # A restless file is tracked with the current save, but is none of the `files` that form its shape.
         self._unsent.saves |= dict.fromkeys(restless, self.current)
         self._forget(gone)
+        if written:
+            # A working name that goes while files appear was renamed, so its save was not interrupted.
+            self.current.truncated -= gone.keys() & self._unfinished_models
         if any(name in changes.was_open and name not in scanner.being_written for name in written):
             # A writer has just finished. The time that it took must not count as a pause.
             self.current.boundaries.closed(now)
@@ -144,7 +152,10 @@ class Saves:
     def _add(self, written: list[str], now: float) -> None:
         """Add changes to the current save, or begin the next."""
         shapes = {name: self._changes.shape([name]) for name in written}
-        if not self._continues(shapes, now):
+        if now >= self.current.changed_at + self._settle and self._adds_to_unfinished_model(written):
+            # Its pauses may be of any length, and must not make it overdue.
+            self.current.began_at = self._unsent.released_at = now
+        elif not self._continues(shapes, now):
             self._learner.learn(self.current)
             self._unsent.begin(Save(began_at=now))
         elif not any(name in self._changes.was_open for name in written):
@@ -190,3 +201,11 @@ class Saves:
         lacking = self._expected.missing_from(save.shape)
         is_waiting = bool(unsent) and not any(map(self._unsent.failed_check, unsent))
         return is_waiting and total(written.values()).keys() <= lacking.keys()
+
+    def _adds_to_unfinished_model(self, written: Collection[str]) -> bool:
+        """Return whether new files finish a model of the current save, or are further shards of it."""
+        new = [name for name in written if name not in self.current.files]
+        awaiting = self._unfinished_models
+        if new and any(name not in self._settling.unfinished_models for name in awaiting):
+            return True
+        return any(is_sibling(name, other) for name in new for other in awaiting)

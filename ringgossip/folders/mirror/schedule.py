@@ -21,6 +21,7 @@ A drain shortens these waits. `settling.flushed_at` is when a drain last asked f
 import math
 from collections.abc import Collection, Iterable
 from itertools import chain, filterfalse
+from posixpath import dirname
 from typing import Final
 
 from ringgossip._base.text import names_text
@@ -29,6 +30,7 @@ from ringgossip.content.series import numbering_of
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, by_checkpoint
+from ringgossip.folders.mirror.unfinished_models import shard_set
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading
@@ -291,6 +293,7 @@ class Schedule:
         """Return the files of an overdue save that can be sent: those that are closed or have settled.
 
         A finished `model.pt` still waits if the `optimizer.pt` that usually comes with it is unfinished.
+        Shards wait for each other and for their index even in a first save, and so does their folder.
         """
         seen = self._settling.seen
 
@@ -301,6 +304,10 @@ class Schedule:
         finished = list(filter(is_finished, due))
         awaited = self._expected.expected_with(self._changes.shape(set(due).difference(finished)))
         awaited |= self._shape_awaiting_a_file(due, now)
+        writing = set(due).difference(finished)
+        for shards in set(filter(None, map(shard_set, due))):
+            if any(shard_set(name) == shards or shards.may_be_index(name) for name in writing):
+                finished = [name for name in finished if dirname(name) != dirname(shards.stem)]
         return [name for name in finished if awaited.keys().isdisjoint(self._changes.shape([name]))]
 
     def _shape_awaiting_a_file(self, due: list[str], now: float) -> Shape:

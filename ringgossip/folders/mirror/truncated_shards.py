@@ -50,17 +50,14 @@ def _related(shard: str) -> list[str]:
 def _why_by_index(shard: str, found: Mapping[str, Signature], records: ShareRecords) -> str:
     """Return why a shard such as `model-00001-of-00003.safetensors` must stay here; "" if it need not.
 
-    It stays if it is newer than its index while another shard is not, or if both the index and another shard
-    are missing.
+    It stays if it is newer than its index while another shard is not. `unfinished_models.py` finds the sets
+    that lack a file.
     """
     # Such as `model.safetensors.index.json`, also for the index itself; None for any other file.
     index = index_of(shard)
-    if index is None or records.counting(index) is None:
-        return ""  # There is no earlier save to protect.
+    if index is None or index not in found or records.counting(index) is None:
+        return ""  # There is no earlier save to mix with.
     shards = shard_names(index, shard_count(shard))
-    if index not in found:  # The published index is another trainer's, or our trainer has cleared its folder.
-        is_whole = all(name in found for name in shards)
-        return "" if is_whole or shard == index else "the other shards of its save are missing"
     newer_than_index = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
     if shard not in newer_than_index or newer_than_index == shards:
         return ""

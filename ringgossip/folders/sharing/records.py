@@ -16,7 +16,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.named_paths import NAMED_PATH, link_text, named_path
 from ringgossip.content.order import folders_above, is_mirrored, pattern_of
-from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.user_metadata import with_facts
@@ -25,6 +25,7 @@ from ringgossip.folders.mirror.mirror import Mirror
 from ringgossip.folders.sharing.overruled import OverruledFiles, overruled
 from ringgossip.folders.sharing.renames import Renames
 from ringgossip.folders.sharing.settling import PublishedFile, Seen, Settling
+from ringgossip.identity.certificate import allows
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -199,6 +200,33 @@ class ShareRecords:
         """
         steps = self._query.steps
         return bool(steps.inside(folder)) or any(step.is_joint for step in steps.like(folder).values())
+
+    def has_other_author(self, name: str) -> bool:
+        """Return whether another node lists a name, other than as the copy of a symlink's target."""
+        theirs = (
+            record for record in self._query.named(self._share.kind, name) if record.origin != self.node
+        )
+        return any(
+            not self._query.unlisted(record) and IS_SYMLINK not in record.metadata for record in theirs
+        )
+
+    def may_be_our_part(self, name: str, first_shard: str) -> bool:
+        """Return whether another machine may be writing the first shard of the model in this artifact.
+
+        Some other node must have the right to publish it, and we must not have saved it in an earlier step.
+        """
+        kind = self._share.kind
+        certificates = filter(
+            None, (self._query.certificate(member.peer) for member in self._query.members())
+        )
+        if not any(
+            other.name != self.node and allows(other.may, kind, first_shard) for other in certificates
+        ):
+            return False
+        pattern = pattern_of(name)
+        ours = (record.name for record in self.mirrored() if record.origin == self.node)
+        alike = (other for other in ours if pattern_of(other) == pattern)
+        return not any(other.endswith("/") or "-00001-of-" in other for other in alike)
 
     def must_merge(self, folder: str, now: float) -> bool:
         """Return whether a folder that we list as one version is only our part of a checkpoint.

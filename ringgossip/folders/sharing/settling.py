@@ -211,6 +211,7 @@ class Settling:
         self._new_file_at = -math.inf  # the last scan that found a file that a program had just made
         self.secrets: dict[str, str] = {}  # the same, for tokens and keys, which are meant to stay
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
+        self.unfinished_models: dict[str, str] = {}  # those of them from `mirror/unfinished_models.py`
         self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a truncated one
         self.departing: set[str] = set()  # names whose earlier files have left, and are published first
         self.logs: Collection[str] = ()  # a mirror's log files, which are expected to keep changing
@@ -225,6 +226,7 @@ class Settling:
         self._pending: dict[str, Seen] = {}  # includes each file that is unpublished, busy or in doubt
         self._leaving: set[str] = set()  # files that disappeared while they were being published
         self._last_scan = -math.inf
+        self._models_changed_at = -math.inf  # the last change among `unfinished_models`
         # Files of games are published while they are written, and never settle.
         self._has_games = KINDS[share.kind].has_games
         # Whether a file may be published while it grows. A pointer (an entry with `after:`) may not.
@@ -331,7 +333,7 @@ class Settling:
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._has_games else self.share.settle_seconds
-        files = (self.seen[name] for name in names if not (self._is_abandoned(name) or name in self.held))
+        files = (self.seen[name] for name in names if not (self.is_abandoned(name) or name in self.held))
         # A file that may grow waits for the settle time only once. Any other waits anew after each change.
         start = attrgetter("first_found" if self._appends else "since")
         # Before its second scan, a file may still turn out to be marked.
@@ -341,7 +343,7 @@ class Settling:
         """Return name -> reason for the files that were refused or never settle."""
         changing = (name for name in self._unsettled if name not in self.logs)
         unsettled = {name: self._why_unsettled(name) for name in islice(changing, limit)}
-        unsettled |= {name: why for name, why in self.unfinished.items() if self._is_abandoned(name)}
+        unsettled |= {name: why for name, why in self.unfinished.items() if self.is_abandoned(name)}
         return dict(islice(self.refused.items(), limit)) | unsettled | dict(islice(self.held.items(), limit))
 
     def _why_unsettled(self, name: str) -> str:
@@ -372,6 +374,8 @@ class Settling:
         settling = []
         for name, signature in found.items():
             self._observe(name, signature, now).scans += not is_extra
+        changes = (self.seen[name].since for name in self.unfinished_models)
+        self._models_changed_at = max(changes, default=-math.inf)
         early = self._finished_early(found, now) if self._finishes_singly else ()
         for name, signature in found.items():
             seen = self.seen[name]
@@ -546,10 +550,14 @@ class Settling:
             return not seen.preexisting  # The folder was filled, and is empty again.
         return seen.had_name_conflict or (name in self.renames.targets and not seen.preexisting)
 
-    def _is_abandoned(self, name: str) -> bool:
+    def is_abandoned(self, name: str) -> bool:
         """Return whether an unfinished save has been unchanged for so long that its writer seems gone."""
         seen = self.seen.get(name) if name in self.unfinished else None
-        return seen is not None and seen.last_found > seen.since + _UNSETTLED_SECONDS
+        if seen is None:
+            return False
+        # The first shard of a large model is finished minutes before the last.
+        changed_at = self._models_changed_at if name in self.unfinished_models else seen.since
+        return seen.last_found > changed_at + _UNSETTLED_SECONDS
 
     def _follow_renames(self, gone: list[str], found: Mapping[str, Signature]) -> None:
         """Report the published files that are `gone` to `renames`, and let it look for their new names.

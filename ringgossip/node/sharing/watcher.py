@@ -26,6 +26,7 @@ from ringgossip.content.record import Record
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.mirror.truncated_shards import truncated_shards
+from ringgossip.folders.mirror.unfinished_models import UnfinishedModels
 from ringgossip.folders.sharing.advice import publish_command
 from ringgossip.folders.sharing.checkpoint_folders import NOT_ONE_CHECKPOINT, Completion, is_misjudged
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
@@ -140,6 +141,7 @@ class SharedFolder:
         self._workers = workers
         self._names = names
         self._completion = Completion(share, records.listed, records.has_ended)
+        self._unfinished_models = UnfinishedModels(self.settling, records, self.scanner.selection.selects)
         self.scanner.folders.in_pieces = records.in_pieces()
         self.scanner.folders.stay_whole = records.whole_folders()
         self.scanner.folders.links = records.links()
@@ -263,7 +265,7 @@ class SharedFolder:
         began = clock.monotonic()
         backlog.take_back(found, scan.gone or ())
         absent = names.absences.scanned(settling, found, scan.gone)
-        settling.unfinished = self._unfinished(scan) | self._split_misjudged()
+        settling.unfinished = self._unfinished(scan, now) | self._split_misjudged()
         for name in self.scanner.still_saving:
             settling.restart_settle_time(name, now)
         backlog.add(
@@ -422,11 +424,13 @@ class SharedFolder:
         self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
         return batches
 
-    def _unfinished(self, scan: Scan) -> dict[str, str]:
+    def _unfinished(self, scan: Scan, now: float) -> dict[str, str]:
         folders = self._completion.scanned(self.scanner.folders.found, self.settling.seen)
         if not self.share.mirrors_models:
             return folders
-        return folders | truncated_shards(scan.found, scan.gone, self.settling.seen, self._names.records)
+        mixed = truncated_shards(scan.found, scan.gone, self.settling.seen, self._names.records)
+        self.settling.unfinished_models = self._unfinished_models.scanned(scan.found, scan.gone, now)
+        return self.settling.unfinished_models | folders | mixed
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""

@@ -1,0 +1,106 @@
+"""A step reaches a reader only when its model is whole. Real peers with default settings, in virtual time.
+
+Variants of which names are unfinished are rows in `tests/folders/mirror/test_unfinished_models.py`.
+"""
+
+import pytest
+import trio
+
+from tests.helpers.mirrors.mirror_run import Run, files, on_peers, write
+from tests.helpers.mirrors.rank_files import write as write_on
+from tests.helpers.virtual.quiet import until_quiet
+from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, tree
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+SHARDS = [f"model-0000{number}-of-00002.bin" for number in (1, 2)]
+INDEX = "model.bin.index.json"
+LONG = 70  # seconds, after which a save no longer waits for a usual file
+
+
+def paths(folder: str, *names: str) -> list[str]:
+    return [f"{folder}/{name}" for name in names]
+
+
+async def write_index(run: Run, folder: str) -> None:
+    await write(run, f"{folder}/{INDEX}", b"{}")
+
+
+@pytest.mark.parametrize("folder", ["step-{}", "global_step{}"])
+def test_step_appears_only_with_all_its_shards_and_their_index(tmp_path, folder):
+    @on_peers()
+    async def story(run: Run) -> None:
+        whole: set[str] = set()
+        for step in map(folder.format, (1, 2)):
+            await run.save(*paths(step, "config", SHARDS[0]), rest=LONG if whole else 8)
+            assert files(run) == whole
+            assert not whole or f"lacks {step}/{SHARDS[1]}" in run.problem("not_published")
+            await run.save(*paths(step, SHARDS[1]), rest=8)
+            assert files(run) == whole
+            await write_index(run, step)
+            whole |= {*paths(step, "config", *SHARDS, INDEX)}
+            assert files(run) == whole
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_killed_save_delays_no_later_step(run: Run) -> None:
+    await run.save(*paths("step-1", "config", SHARDS[0]), rest=8)
+    await run.save(*paths("step-2", "config", *SHARDS), rest=0)
+    await write_index(run, "step-2")
+    assert files(run) == {*paths("step-2", "config", *SHARDS, INDEX)}
+
+
+@on_peers()
+async def test_first_save_of_over_a_minute_is_one_save(run: Run) -> None:
+    await run.save("step-1/config", rest=0)
+    for number in range(1, 19):
+        await run.save(f"step-1/model-{number:05}-of-00018.bin", rest=4)
+    assert not run.problem("not_published")
+    await write_index(run, "step-1")
+    assert run.a.peer.status()["saves"][0]["last"]["files"] == 20
+
+
+@pytest.mark.parametrize(("working_name", "first_judged"), [("tmp-rank{}.bin", 1), ("gathered{}.bin", 2)])
+def test_step_does_not_appear_while_its_ranks_are_to_be_renamed(tmp_path, working_name, first_judged):
+    @on_peers()
+    async def story(run: Run) -> None:
+        for number in (1, 2):
+            step = f"step_{number}"
+            await run.save(f"{step}/config", rest=0)
+            for rank in (0, 1):
+                await run.save(f"{step}/{working_name.format(rank)}", size=100 + rank, rest=8)
+            assert number < first_judged or step not in run.delivered()
+            for rank, shard in enumerate(SHARDS):
+                (run.folder / step / working_name.format(rank)).rename(run.folder / step / shard)
+            await write_index(run, step)
+        assert {path for path in files(run) if "step_2" in path} == {*paths(step, "config", *SHARDS, INDEX)}
+
+    story(tmp_path)
+
+
+@on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
+async def test_machines_that_each_write_one_shard_do_not_wait_for_each_other(start: Start, a, b, c) -> None:
+    for step in ("step-1", "step-2"):
+        write_on(a, f"{step}/{SHARDS[0]}")
+        write_on(a, f"{step}/{INDEX}", b"{}")
+        await trio.sleep(8)
+        assert not (c.work / "models" / step).exists()
+        write_on(b, f"{step}/{SHARDS[1]}")
+        await until_quiet()
+        assert {*paths(f"models/{step}", *SHARDS, INDEX)} <= {*tree(c)}
+
+
+@on_peers()
+async def test_link_that_moves_to_a_save_under_way_keeps_its_earlier_copy(run: Run) -> None:
+    link = run.folder / "last"
+    for step in ("step_1", "step_2"):
+        (run.folder / step).mkdir()
+        await write(run, f"{step}/config.json", b'"%s"' % step.encode())
+        link.unlink(missing_ok=True)
+        link.symlink_to(step)
+        if step == "step_2":
+            await trio.sleep(LONG)
+            assert {"last/config.json", "last/model.bin"} <= files(run)
+        await run.save(f"{step}/model.bin")
+    assert (run.b.inbox / "models/last/model.bin").read_bytes() == (link / "model.bin").read_bytes()
