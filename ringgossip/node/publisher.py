@@ -25,6 +25,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.manifest import root_hash
 from ringgossip.content.names import require_artifact_name
 from ringgossip.content.order import mirror_series
+from ringgossip.content.pruned import PRUNED_FROM
 from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
 from ringgossip.content.saves import SavedFile
 from ringgossip.content.shards import INDEXES
@@ -462,6 +463,9 @@ class Publisher:
         # Also if a command publishes the file, as it does to override a refusal.
         shared = (share.folder / one.name for share in self._engine.config.share if share.kind == one.kind)
         attrs = attrs._replace(undoable=what.inside is not None or what.source in shared)
+        if PRUNED_FROM in one.metadata:
+            # An undo copy of each pruned step would fill the holders' disks.
+            attrs = attrs._replace(undoable=False, history_from=1)
         mirrors = (share for share in self._engine.config.share if share.mirror and share.kind == one.kind)
         # Another entry may share the rest of a mirror's folder.
         mirrors = (share for share in mirrors if one.name.endswith("/") or fits(one.name, share.match))

@@ -3,15 +3,18 @@
 An evaluator scores each checkpoint, and is slower than a trainer that keeps only its last. So a delivery
 stays until a program takes it. What the trainer deleted before it arrived is fetched from the history of
 other nodes (`node/delivery/missed.py`), and delivered once all its files are here. An inbox begins with what
-the trainer's folder has when its rule first applies.
+the trainer's folder has when its rule first applies. A checkpoint that was pruned since then counts as
+deleted, so the inbox gets the whole version and never the rest (`content/pruned.py`).
 """
 
 import json
+import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.counted import checkpoint_folder
+from ringgossip.content.pruned import pruned_from
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of, writing_order
 from ringgossip.content.sidecars import CHECKSUMS, bundle_key
@@ -43,7 +46,7 @@ class Inbox:
         """Return what a slot should hold if its name has ended into the history; None for any other slot."""
         fetched = self._fetched.get(slot)
         ended = self._ended(slot)
-        if ended is None or not self._query.has_ended_with_history(ended):
+        if ended is None or not (pruned_from(ended) or self._query.has_ended_with_history(ended)):
             self._fetched.pop(slot, None)
             return None
         if fetched is not None and self._query.holds(fetched[0]) and not self._has(fetched[0]):
@@ -60,6 +63,10 @@ class Inbox:
         """Return whether a delivery that has expired stays, because only a rotation has ended it."""
         return entry is not None and bool(entry.contents) and self._ended(slot) is not None
 
+    def leaves_out(self, slot: Slot, record: Record) -> bool:
+        """Return whether a version is the rest of a pruned checkpoint, which this slot does not get."""
+        return bool(pruned_from(record)) and self._ended(slot) == record
+
     def forget_old(self, now: float) -> None:
         """Schedule the paths whose taken files have left the history, so that their entries go."""
         for entry in list(self._folder.entries.values()):
@@ -72,7 +79,9 @@ class Inbox:
         """Return the checkpoints in the cluster's history that this folder never got, the oldest first."""
         last: dict[ArtifactKey, KeptVersion] = {}
         for version in sorted(history, key=lambda version: version.sequence):
-            last[version.key] = version
+            newest = self._query.record(version.key)
+            if newest is None or pruned_from(newest) in (0, version.sequence):
+                last[version.key] = version
         checkpoints: dict[object, list[KeptVersion]] = {}
         for version in sorted(last.values(), key=lambda version: version.published_at):
             slot = self._folder.slot_of(version.key)
@@ -99,10 +108,14 @@ class Inbox:
         return True
 
     def _ended(self, slot: Slot) -> Record | None:
-        """Return the record that has rotated a slot's name away, if its rule keeps such files."""
+        """Return the record that has rotated or pruned a slot's name, if its rule keeps such files."""
         rule = self._folder.rule_for(slot)
-        if rule is None or not rule.keeps_until_taken or self._query.versions_by_author(slot):
+        if rule is None or not rule.keeps_until_taken:
             return None
+        if listed := self._query.versions_by_author(slot):
+            began = self._folder.began.get(inbox_identity(rule), math.inf)
+            is_pruned_since = pruned_from(listed[0]) and listed[0].attrs.published_at >= 1000 * began
+            return listed[0] if is_pruned_since else None
         rotated = filter(self._query.is_rotated_out, self._query.records_of(slot))
         ended = max(rotated, key=lambda record: record.attrs.published_at, default=None)
         return None if ended is None or ended.attrs.renamed else ended
@@ -127,4 +140,9 @@ class Inbox:
 
     def _has(self, record: Record) -> bool:
         slot = self._folder.slot_of(record.key)
-        return slot is not None and self._folder.has(slot, record.root.hex())
+        if slot is None:
+            return False
+        entry = self._folder.entry(slot)
+        if entry is not None and entry.key == record.key and 0 < pruned_from(record) <= entry.sequence:
+            return True
+        return self._folder.has(slot, record.root.hex())

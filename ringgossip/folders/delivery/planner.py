@@ -248,6 +248,8 @@ class Planner:
             # The pointer still waits. `has` would miss that for an empty marker file, whose versions all have
             # the same content.
             return False
+        if not exactly and self.inbox.leaves_out(slot, record):
+            return True
         # Files of a `live` kind grow, as databases and logs do. One author's does not replace another's.
         is_comparable = present.key == record.key or not KINDS[slot.kind].live
         if not exactly and is_comparable and is_older(record, present):
@@ -255,7 +257,12 @@ class Planner:
         return self.has(slot, record.root.hex())
 
     def stays_away(self, slot: Slot, record: Record) -> bool:
-        """Return whether a program took a version from an inbox, or deleted it from a mirrored folder."""
+        """Return whether a program took a version from an inbox, or deleted it from a mirrored folder.
+
+        The rest of a pruned checkpoint stays away from an inbox too.
+        """
+        if self.inbox.leaves_out(slot, record):
+            return True
         entry = self.entry(slot)
         rule = self.rule_for(slot)
         return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))

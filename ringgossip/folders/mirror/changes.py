@@ -13,7 +13,6 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.order import pattern_of
 from ringgossip.folders.mirror.expected_files import MAX_PATTERNS, Shape, shape_of
 from ringgossip.folders.mirror.unrelated_files import ChangeHistory
-from ringgossip.folders.sharing.checkpoint_folders import PARTLY_DELETED
 from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.folders.sharing.settling import Settling
 
@@ -103,7 +102,7 @@ class FileChanges:
 
         For example, the trainer verl deletes `actor/` from an older checkpoint folder in each save.
         """
-        return name in self._findings.deliveries or self._settling.unfinished.get(name) == PARTLY_DELETED
+        return name in self._findings.deliveries or name in self._settling.partly_deleted
 
     def shape(self, names: Iterable[str]) -> Shape:
         """Count files by pattern, including those inside a folder that is one artifact.

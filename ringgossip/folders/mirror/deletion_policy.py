@@ -146,6 +146,21 @@ class DeletionPolicy:
                 verdict = self._replaced_by(verdict, earlier)._replace(is_earlier=True)
             yield verdict
 
+    def decide_pruned(self, settling: Settling, pruned: list[Record]) -> Iterator[Replacement]:
+        """Yield a verdict for each version of a folder that has lost files, as if all of it were deleted."""
+        patterns = dict.fromkeys(pattern_of(record.name) for record in pruned)
+        alike = (name for pattern in patterns for name in self._additions.by_pattern.get(pattern, ()))
+        present = list(filter(None, (self._record_on_disk(settling, name) for name in alike)))
+        gone = [self._file(record)._replace(is_deleted=True) for record in pruned]
+        for file in gone:
+            # A folder that has lost files while the peer was down may be from a backup: wait for a new save.
+            was_down = settling.seen[file.record.name].preexisting
+            saved = (
+                record for record in present if not (was_down and settling.seen[record.name].preexisting)
+            )
+            successors = Successors([*gone, *map(self._file, saved)], lambda folder: (), is_data=False)
+            yield successors.later_in_series([file])
+
     def _in_the_way(self, settling: Settling, deleted: list[Record]) -> dict[Record, None]:
         """Return the deleted data whose path a new file needs, as when a folder has become a file.
 

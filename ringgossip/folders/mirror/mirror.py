@@ -18,6 +18,9 @@ renamed ends once it is safe under its new name.
 Files that were saved and deleted together get one row of this table, but each name gets its own tombstone:
 expiring everything up to `step-5.pt` would also end an older checkpoint that the trainer keeps as its best.
 
+A checkpoint folder that is one artifact may lose only some files. Once it is `REPLACED`, the rest is
+published as its next version (`content/pruned.py`).
+
 `absences.py` finds the deleted files, `deletion_policy.py` gives the verdicts, and `own_copies.py` says when
 our copy is idle. `MirrorReport.hold` decides nothing: it only notes for `status` why a name stays.
 """
@@ -28,7 +31,9 @@ from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from ringgossip.config import ShareFolder
+from ringgossip.content.named_paths import is_within
 from ringgossip.content.order import folders_above, mirror_series
+from ringgossip.content.parts import may_be_model
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
 from ringgossip.folders.mirror.absences import GRACE, Absences
@@ -38,7 +43,8 @@ from ringgossip.folders.mirror.own_copies import OwnCopies, lacks_room_for_a_sav
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
 from ringgossip.folders.mirror.save import Save
 from ringgossip.folders.sharing.settling import Settling
-from ringgossip.folders.tombstones import Replaced, is_owed_to_an_inbox, tombstone_attrs
+from ringgossip.folders.tombstones import Replaced, is_owed_to_an_inbox, is_protected, tombstone_attrs
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 
 # These pace the passes over a large folder.
@@ -122,9 +128,50 @@ class Mirror:
         # Our own files, and those that we had received from a trainer that is now gone. No other node would
         # end that trainer's names, so we judge them like ours.
         deleted = self.absences.deleted_records() + self.absences.deleted_deliveries(now)
+        remnants = self._prune(settling, now)
         if not self.may_hold_space:  # This is no mirror, or no deletion is left to decide.
-            return Decisions(ends=[], releases=[])
-        return self._decide(settling, deleted, now, free)
+            return Decisions(ends=remnants, releases=[])
+        ends, releases = self._decide(settling, deleted, now, free)
+        return Decisions(ends + remnants, releases)
+
+    def _prune(self, settling: Settling, now: float) -> list[tuple[Record, VersionAttributes]]:
+        """Have the rest of each partly deleted folder published once it is replaced; return the names to end.
+
+        A name ends if its rest has no weights and cannot be published, like an index without its shards.
+        """
+        names = dict.fromkeys([*settling.partly_deleted, *settling.prunings])
+        listed = filter(None, map(self.absences.listed, names))
+        pruned = [record for record in listed if self._has_lost_files(settling, record, now)]
+        if not pruned:
+            return []
+        pointers = self._pointers_by_target(settling)
+        ends = []
+        for verdict in self._policy.decide_pruned(settling, pruned):
+            [record] = verdict.records
+            if verdict.state is not ReplacementState.REPLACED or self._must_stay_whole(record, pointers):
+                continue
+            if record.name not in settling.prunings:
+                settling.prune(record.name, [successor.name for successor in verdict.successors])
+            elif _is_useless(settling, record.name):
+                ends.append((record, _tombstone_attrs(record, verdict, is_rotation=True)))
+        return ends
+
+    def _has_lost_files(self, settling: Settling, record: Record, now: float) -> bool:
+        """Return whether a folder's files were deleted from this version, and `rm -r` has ended."""
+        seen = settling.seen.get(record.name)
+        if seen is None or now < seen.since + GRACE:
+            return False
+        if seen.preexisting:
+            return not is_rollback(record)
+        # A later version is the rest itself, or a rollback that has brought the files back.
+        return record.attrs.published_at <= 1000 * self._query.wall(seen.since)
+
+    def _must_stay_whole(self, record: Record, pointers: Mapping[str, set[ArtifactKey]]) -> bool:
+        """Return whether a pin, an offload, an inbox, a pointer or a `latest` needs all of a folder."""
+        query = self._query
+        if is_protected(query, record) or is_owed_to_an_inbox(query, record) or _is_named([record], pointers):
+            return True
+        return any(is_within(record.name, path) for path in query.named_paths(record.kind).values())
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         """Apply the table at the top to the `deleted` records, and note for `status` why any of them stay.
@@ -223,6 +270,12 @@ class Mirror:
                 key = ArtifactKey(share.kind, self._core.name, name)
                 pointers.setdefault(target.name, set()).add(key)
         return pointers
+
+
+def _is_useless(settling: Settling, folder: str) -> bool:
+    """Return whether what is left of a folder has failed its check, and has no weights."""
+    has_failed = settling.seen[folder].failed_check and folder in settling.refused
+    return has_failed and not any(map(may_be_model, settling.scanner.paths_of(folder)))
 
 
 def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -> bool:

@@ -14,7 +14,6 @@ from ringgossip._base.text import command_for, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.folders.mirror.absences import Absences
 from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
-from ringgossip.folders.sharing.checkpoint_folders import PARTLY_DELETED
 from ringgossip.folders.sharing.settling import Settling
 from ringgossip.problems import Problem, problem
 
@@ -46,7 +45,7 @@ class MirrorReport:
     def begin_pass(self, settling: Settling) -> None:
         """Forget the reasons of the last pass."""
         self._held = {}
-        self._partly_deleted = [name for name, why in settling.skipped(0).items() if why == PARTLY_DELETED]
+        self._partly_deleted = list(filter(settling.is_abandoned, settling.partly_deleted))
 
     def hold(self, verdict: Replacement, reason: str, now: float) -> None:
         """Note why the deleted files of a verdict stay in the cluster. A short wait is not reported."""
@@ -66,12 +65,12 @@ class MirrorReport:
             fetch = f"`{command_for('wait', self._share.kind, names[0])}` fetches a copy"
             yield problem("mirror_holds_back", text, f"{fetch}; if you need none of them, {self._remedy()}")
         # The program has deleted some files from a folder that is sent as a unit, such as `checkpoint-5/`.
-        # The remainder is not published, so other nodes keep the full version.
+        # The remainder is not published before a later checkpoint is safe, or while a pointer names it.
         if pruned := sorted(filter(self._absences.listed, self._partly_deleted)):
             text = (
                 f"other nodes keep all files of the partly deleted checkpoints in {folder}: {_some(pruned)}"
             )
-            remedy = "delete those folders whole; to mirror each file of later ones, set `folders: false`"
+            remedy = "save a later checkpoint; to send the rest of one now, touch one of its files"
             yield problem("mirror_holds_back", text, remedy)
         gone = filter(None, map(self._absences.listed, self._absences.deleted))
         # The user offloaded `best.pt`; the program then wrote another `best.pt`, and deleted it.

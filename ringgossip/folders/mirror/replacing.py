@@ -5,7 +5,9 @@ A trainer deletes `step-5/rank0.pt` and `step-5/rank1.pt`. The other nodes must 
 
 1. A later checkpoint of the series, with a counterpart for each file: `step-6/rank0.pt` alone is not enough.
 2. A save that begins a new series in their place, as an adapter does in an emptied `final/`.
-3. An earlier checkpoint of the series, as when a user has deleted the steps that diverged.
+3. A whole save of the checkpoint that they were deleted from: of the same model with other shards, or of the
+   weights that are left beside them.
+4. An earlier checkpoint of the series, as when a user has deleted the steps that diverged.
 
 A file that is no checkpoint, such as `notes.txt`, goes with any save into its folder. Sizes play no part.
 Data is written in many saves, so for other kinds than models all later files count
@@ -19,18 +21,20 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum, auto
 from heapq import merge
-from posixpath import basename, splitext
+from posixpath import basename, dirname, splitext
 from typing import Final, NamedTuple
 
+from ringgossip.content.counted import checkpoint_folder
 from ringgossip.content.markers import is_marker
 from ringgossip.content.named_paths import is_pointer_name
 from ringgossip.content.order import folders_above, pattern_of, position
-from ringgossip.content.parts import is_text, is_thinner
+from ringgossip.content.parts import is_text, is_thinner, may_be_model
 from ringgossip.content.record import Record
-from ringgossip.content.saves import is_same_save
+from ringgossip.content.saves import is_same_save, partners_of
 from ringgossip.content.series import numbering_of, possible_series, series_of
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.folders.mirror.expected_files import Shape, shape_of
+from ringgossip.folders.mirror.unfinished_models import unsharded
 from ringgossip.folders.sharing.early import has_checkpoint_suffix
 
 _EVIDENCE: Final = 3  # names, each written once, which show that the number in which they differ is a step
@@ -212,6 +216,9 @@ class Successors:
         later = [file for file in save.files if file.record.attrs.published_at > gone[0].added_at]
         if self._is_data:
             return _largest_first([file.record for file in later])
+        saved = [file.record for file in later]
+        if self._continues_checkpoint([file.record for file in gone], saved, is_whole=not save.lacking):
+            return _largest_first(saved)
 
         old = shape_of(file.record.name for file in gone)
         new = shape_of(file.record.name for file in later)
@@ -228,6 +235,27 @@ class Successors:
         if any(self._takes_place(file, largest, save) for file in weights):
             return _largest_first([file.record for file in later])
         return []
+
+    def _continues_checkpoint(self, gone: list[Record], saved: list[Record], *, is_whole: bool) -> bool:
+        """Return whether the `saved` files are a later save of the checkpoint that `gone` were deleted from.
+
+        `is_whole` is False if they lack a usual file, as after a kill.
+        """
+        models = [record for record in saved if _is_model(record)]
+        # `model.safetensors` is saved again in two shards. A set of shards is sent only if it is whole.
+        weights = list(filter(_may_be_weights, gone)) or gone
+        if {unsharded(record.name) for record in weights} <= {unsharded(model.name) for model in models}:
+            return True
+        steps = {checkpoint_folder(record.name) for record in gone}
+        if not (is_whole and models) or len(steps) > 1:
+            return False
+        if step := steps.pop():
+            # `step-5/export.onnx` has no counterpart in `step-6/`, but the weights that are left have.
+            left = {series_of(record.name) for record in self._records_in(step) if _is_model(record)}
+            later = {series_of(model.name) for model in models if not model.name.startswith(step)}
+            return bool(left) and left <= later
+        # The trainer goes on overwriting `model.pt`, but without the `optimizer.pt` that it has deleted.
+        return all(any(_was_saved_beside(record, model) for model in models) for record in weights)
 
     def _beside(self, old: Record, saved: list[File]) -> list[Record]:
         """Return the `saved` files in the folder of a deleted file that is no checkpoint, such as a config.
@@ -291,6 +319,18 @@ def _may_be_weights(record: Record) -> bool:
     """Return False for what only accompanies a checkpoint: text, checksums, pointers and markers."""
     name = record.name
     return not (is_text(name) or name.endswith(CHECKSUMS) or is_pointer_name(name) or is_marker(record))
+
+
+def _is_model(record: Record) -> bool:
+    """Return whether a file may have the weights that a worker loads, unlike an optimizer's state."""
+    return _may_be_weights(record) and may_be_model(record.name)
+
+
+def _was_saved_beside(record: Record, model: Record) -> bool:
+    """Return whether a file was last saved into one folder with an earlier version of a model."""
+    if record.attrs.preexisting or numbering_of(record.name).step:
+        return False  # It was only found with that model, or is a checkpoint of its own series.
+    return dirname(record.name) == dirname(model.name) and model.name in partners_of(record)
 
 
 def _is_like_weights(record: Record, old: Record) -> bool:

@@ -7,6 +7,7 @@ observed none, so it reconstructs them from the catalog.
 
 from collections.abc import Callable, Iterable
 
+from ringgossip.content.pruned import pruned_from
 from ringgossip.content.record import Record
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles
@@ -65,7 +66,7 @@ class Learner:
         from_before = (name for name in self._unsent.saves if self._settling.seen[name].preexisting)
         self._is_caught_up = not any(map(self._unsent.is_due, from_before))
         by_author: dict[str, dict[str, int]] = {}  # author -> name -> when its save was finished
-        records = list(self._listed())
+        records = [record for record in self._listed() if not pruned_from(record)]
         finished = _finishing_times(records)
         for record in records:
             # A record with `partners` was sent with other files, as part of a save. Assume that the program

@@ -62,7 +62,7 @@ class ShardSet(NamedTuple):
         return f"{self.stem}{self.suffix}.index.json" if self.suffix in _INDEXED else ""
 
     def may_be_index(self, path: str) -> bool:
-        """Return whether a path looks like the index. Programs vary it, as in `.safetensors.index.fp16.json`."""
+        """Return whether a path looks like the index, as `m.safetensors.index.fp16.json` does."""
         return dirname(path) == dirname(self.stem) and f"{self.suffix}.index" in basename(path)
 
 
@@ -129,7 +129,7 @@ class UnfinishedModels:
         sets: dict[ShardSet, list[str]] = {}
         for name in changed:
             if name.endswith("/"):
-                reasons[name] = self._why_folder(name)
+                reasons[name] = "" if name in self._settling.partly_deleted else self._why_folder(name)
             elif _is_temporary(name):
                 reasons[name] = _TO_BE_RENAMED
             elif (shards := shard_set(name)) is not None:
@@ -149,7 +149,7 @@ class UnfinishedModels:
         return next(filter(None, (self._why_incomplete(shards, paths, [folder]) for shards in sets)), "")
 
     def _why_incomplete(self, shards: ShardSet, present: Collection[str], names: list[str]) -> str:
-        """Return what a set of shards lacks; "" if nothing. `names` are our unpublished artifacts with some."""
+        """Return what a set of shards lacks; "" if nothing. `names` are its unpublished artifacts."""
         cluster = self._cluster
         if names[0].endswith("/") and cluster.has_other_author(names[0]):
             return ""  # That machine may have the rest: see `joint_steps.must_merge`.
@@ -194,7 +194,7 @@ class UnfinishedModels:
                 put_newest(self._renamed_patterns, pattern_of(old), None, MAX_PATTERNS)
 
     def _to_be_renamed(self, changed: list[str], now: float) -> list[str]:
-        """Return the new files that are likely to be renamed. A minute without that, or a drain, refutes it."""
+        """Return the new files that are likely to be renamed, unless a minute or a drain has passed."""
         seen = self._settling.seen
         found_at: dict[str, dict[str, float]] = {}  # by pattern and name
         for name in changed if self._renamed_patterns else ():

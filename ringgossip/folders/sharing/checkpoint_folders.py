@@ -22,7 +22,10 @@ from ringgossip.content.parts import lacks_parts, parts_of
 from ringgossip.content.record import Record
 from ringgossip.folders.sharing.settling import Seen, Settling
 
-PARTLY_DELETED: Final = "it is partly deleted; to publish the rest, touch one of its files"
+PARTLY_DELETED: Final = (
+    "it is partly deleted, and other nodes keep all of it until a later checkpoint is safe"
+)
+_PARTLY_DELETED_IN_SHARE: Final = "it is partly deleted; to publish the rest, touch one of its files"
 NOT_ONE_CHECKPOINT: Final = "it is not one whole checkpoint"  # Its files travel singly from the next scan on.
 
 
@@ -120,16 +123,17 @@ class Completion:
     def _why_unfinished(self, folder: ScannedFolder, seen: Seen | None) -> str:
         """Return why a folder is unfinished; "" if nothing shows that."""
         share = self._share
+        last = last_file(folder.name)
+        is_checkpoint = share.kind == "models" and (last is not None or share.mirror)
+        if is_checkpoint and share.mirror and self._is_remnant(folder, last):
+            return f"it has expired, and what is left of it has no {last}"
+        if is_checkpoint and self._has_only_lost_files(folder):
+            return PARTLY_DELETED if share.mirror else _PARTLY_DELETED_IN_SHARE
         # `complete:` is the user's setting for the file that finishes a folder.
         if share.complete and share.complete not in folder.files:
             return f"it has no {share.complete}"
-        last = last_file(folder.name)
-        if share.kind != "models" or (last is None and not share.mirror):
-            return ""  # It is no checkpoint.
-        if share.mirror and self._is_remnant(folder, last):
-            return f"it has expired, and what is left of it has no {last}"
-        if self._has_only_lost_files(folder):
-            return PARTLY_DELETED
+        if not is_checkpoint:
+            return ""
         if metadata := self._outdated_metadata(folder):
             return f"it is partly saved again; if it is whole, touch its {metadata}"
         return self._why_by_last_file(folder, last, seen) if last else ""

@@ -17,6 +17,7 @@ from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.named_paths import NAMED_PATH, link_text, named_path
 from ringgossip.content.order import folders_above, is_mirrored, pattern_of
 from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
+from ringgossip.content.pruned import PRUNED_FROM, pruned_from
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.user_metadata import with_facts
@@ -104,6 +105,16 @@ class ShareRecords:
         if name.endswith("/"):
             return self.listed(name)  # `Authorship` and `Mirror` compare it with other authors and names.
         return self._query.latest(self._share.kind, name) or self._last_models.get(pattern_of(name))
+
+    def whole_version(self, name: str, settling: Settling) -> int:
+        """Return the sequence of the version of which a folder is the pruned rest; 0 if it is a save."""
+        record = self.listed(name) if name.endswith("/") else None
+        if record is None:
+            return 0
+        if name in settling.prunings:
+            return pruned_from(record) or record.sequence
+        # `chmod -R` has a folder published again, and must not turn it into a save.
+        return pruned_from(record) if settling.modified(name) == record.attrs.modified_ns else 0
 
     def is_from_elsewhere(self, name: str) -> bool:
         """Return whether our version of a checkpoint folder was not published from this shared folder."""
@@ -280,12 +291,14 @@ class ShareRecords:
             is_done = record.attrs.published_at > modified_ns // _NS_PER_MS
         else:
             # The user may have edited `metadata:`, so rebuild the metadata that the file would get now, with
-            # the `facts` that were read from it. Publication adds two keys, which are no real difference: the
-            # path that a file such as `latest` refers to, and the epoch, which changes when a file of games
-            # is recreated.
+            # the `facts` that were read from it. Publication adds keys that are no real difference: the path
+            # that a file such as `latest` refers to, the mark of a pruned folder, and the epoch, which
+            # changes when a file of games is recreated.
             metadata = with_facts(self._share.metadata, source.facts)
             if path := named_path(record):
                 metadata.setdefault(NAMED_PATH, path)
+            if whole := pruned_from(record):
+                metadata.setdefault(PRUNED_FROM, whole)
             is_done = without_epoch(record.metadata) == without_epoch(metadata) and serves(record)
         if is_done:
             self.published(name, record, is_leftover=source.root != record.root)

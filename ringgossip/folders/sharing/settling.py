@@ -162,6 +162,13 @@ class PublishedFile(NamedTuple):
     facts: Mapping[str, Scalar]  # metadata that was read from the file
 
 
+class Pruning(NamedTuple):
+    """A mirror's decision to publish what is left of a checkpoint folder: see `content/pruned.py`."""
+
+    signature: Signature  # the state of the folder that was judged
+    successors: list[str]
+
+
 class ScanFindings:
     """The scanner's interface: its findings other than signatures. This base class reports none."""
 
@@ -212,6 +219,8 @@ class Settling:
         self.secrets: dict[str, str] = {}  # the same, for tokens and keys, which are meant to stay
         self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
         self.unfinished_models: dict[str, str] = {}  # those of them from `mirror/unfinished_models.py`
+        self.partly_deleted: list[str] = []  # a mirror's whole folders that have only lost files
+        self.prunings: dict[str, Pruning] = {}  # for those that are replaced, and so not `unfinished`
         self.held: Mapping[str, str] = {}  # the same, for the files that were saved with a truncated one
         self.departing: set[str] = set()  # names whose earlier files have left, and are published first
         self.logs: Collection[str] = ()  # a mirror's log files, which are expected to keep changing
@@ -254,6 +263,20 @@ class Settling:
         seen = self.seen.get(name)
         if seen is not None and seen.done != seen.signature:
             seen.since = now
+
+    def prune(self, name: str, successors: list[str]) -> None:
+        """Have a partly deleted folder published as it is now, with the names that readers need first."""
+        seen = self.seen[name]
+        seen.preexisting = False  # It is no leftover, although its files are older than our version.
+        self.prunings[name] = Pruning(seen.signature, successors)
+
+    def keep_prunings(self, found: Mapping[str, Signature]) -> None:
+        """Forget the prunings of the folders that have changed again, are gone, or are published."""
+        self.prunings = {
+            name: pruning
+            for name, pruning in self.prunings.items()
+            if found.get(name) == pruning.signature and (name in self.partly_deleted or name in self.refused)
+        }
 
     def open_names(self) -> list[str]:
         """Return the files that may be unpublished or in doubt."""

@@ -18,6 +18,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.named_paths import link_metadata
 from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
+from ringgossip.content.pruned import PRUNED_FROM
 from ringgossip.content.record import GROWING
 from ringgossip.errors import (
     ArtifactRefused,
@@ -178,6 +179,8 @@ class Attempts:
         metadata = share.metadata if reference is None else {**share.metadata, **reference.metadata}
         if is_link and is_folder and share.mirror:
             metadata = {**metadata, IS_SYMLINK: True}
+        if whole := self.records.whole_version(name, self.settling):
+            metadata = {**metadata, PRUNED_FROM: whole}
         links = self.scanner.links if share.sends_tree else self.scanner.folders.links
         if link_to := links.get(name, ""):
             metadata = {**metadata, **link_metadata(link_to)}

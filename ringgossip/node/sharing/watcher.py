@@ -28,7 +28,12 @@ from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.mirror.truncated_shards import truncated_shards
 from ringgossip.folders.mirror.unfinished_models import UnfinishedModels
 from ringgossip.folders.sharing.advice import publish_command
-from ringgossip.folders.sharing.checkpoint_folders import NOT_ONE_CHECKPOINT, Completion, is_misjudged
+from ringgossip.folders.sharing.checkpoint_folders import (
+    NOT_ONE_CHECKPOINT,
+    PARTLY_DELETED,
+    Completion,
+    is_misjudged,
+)
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.saves import ShareSaves
 from ringgossip.folders.sharing.settling import Settling
@@ -422,15 +427,23 @@ class SharedFolder:
             return self._share_saves.scanned(ready)
         batches = self.saves.scanned(ready, now, scan.examined)
         self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
-        return batches
+        prunings = self.settling.prunings
+        return [
+            SaveBatch(names, prunings[names[0]].successors if names[0] in prunings else earlier)
+            for names, earlier in batches
+        ]
 
     def _unfinished(self, scan: Scan, now: float) -> dict[str, str]:
-        folders = self._completion.scanned(self.scanner.folders.found, self.settling.seen)
+        settling = self.settling
+        folders = self._completion.scanned(self.scanner.folders.found, settling.seen)
         if not self.share.mirrors_models:
             return folders
-        mixed = truncated_shards(scan.found, scan.gone, self.settling.seen, self._names.records)
-        self.settling.unfinished_models = self._unfinished_models.scanned(scan.found, scan.gone, now)
-        return self.settling.unfinished_models | folders | mixed
+        settling.partly_deleted = [name for name, why in folders.items() if why == PARTLY_DELETED]
+        settling.keep_prunings(scan.found)
+        mixed = truncated_shards(scan.found, scan.gone, settling.seen, self._names.records)
+        settling.unfinished_models = self._unfinished_models.scanned(scan.found, scan.gone, now)
+        reasons = settling.unfinished_models | folders | mixed
+        return {name: why for name, why in reasons.items() if name not in settling.prunings}
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""

@@ -2,7 +2,8 @@
 
 A position is the time at which the file was saved. A record states it only where it differs:
 
-1. A name keeps its position while its content does, also on another trainer, and when files are added.
+1. A name keeps its position while its content does, also on another trainer, and when files are added
+   or pruned.
 2. With `authors: all` it is a hybrid logical clock (Kulkarni et al. 2014), above every position and cutoff of
    other authors. A wrong wall clock therefore cannot place a new checkpoint below an old one.
 3. Among names that were found together, none is above one with higher numbers: copying changes file times.
@@ -14,6 +15,7 @@ from typing import Final, NamedTuple
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import numbers, pattern_of, position
 from ringgossip.content.parts import BULK
+from ringgossip.content.pruned import PRUNED_FROM
 from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.series import Series
@@ -83,9 +85,11 @@ class Positions:
             self._add(kind, record.name, batch, position(record)[0])
 
     def _continues(self, draft: Draft, known: Record) -> bool:
-        """Return whether a draft is the checkpoint of a known record, copied or with files added."""
+        """Return whether a draft is the checkpoint of a known record, copied, added to or pruned."""
         if known.withdrawn and not known.attrs.position:
             return False
+        if PRUNED_FROM in draft.metadata:
+            return known.origin == self._name
         if known.root == draft.root:
             is_own_current = (
                 known.origin == self._name and self._catalog.latest(known.kind, known.name) == known

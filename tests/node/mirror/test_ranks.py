@@ -33,10 +33,10 @@ async def prune_like_verl(trainer: Machine) -> None:
 
 
 @on(a=MIRROR, b={"deliver": [{"kind": "models"}]})
-async def test_partly_deleted_checkpoint_is_reported_until_the_rest_goes(start: Start, a, b) -> None:
+async def test_reader_follows_a_partly_deleted_checkpoint_until_the_rest_goes(start: Start, a, b) -> None:
     await prune_like_verl(a)
     await until_quiet()
-    assert "global_step_1/" in problems(a)["mirror_holds_back"] and "models/global_step_2/data" in tree(b)
+    assert "mirror_holds_back" not in problems(a) and tree(b) == tree(a)
     shutil.rmtree(a.work / "models/global_step_1")
     await until_quiet()
     assert "mirror_holds_back" not in problems(a) and tree(b) == tree(a)
