@@ -150,6 +150,8 @@ class Mirror:
             [record] = verdict.records
             if verdict.state is not ReplacementState.REPLACED or self._must_stay_whole(record, pointers):
                 continue
+            if settling.scanner.is_linked(record.name):
+                continue  # Readers would lose those files from their copy of `best` too.
             if record.name not in settling.prunings:
                 settling.prune(record.name, [successor.name for successor in verdict.successors])
             elif _is_useless(settling, record.name):

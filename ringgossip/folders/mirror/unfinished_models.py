@@ -55,7 +55,7 @@ class ShardSet(NamedTuple):
         return f"{self.stem}-{number:05}-of-{self.total}{self.suffix}"
 
     @property
-    def index(self) -> str:
+    def index_path(self) -> str:
         """The usual path of the index; empty if the format has none."""
         if not self.suffix:
             return f"{self.stem.removesuffix('.data')}.index"
@@ -168,7 +168,7 @@ class UnfinishedModels:
         paths = list(map(shards.shard, range(start, start + total)))
         if missing := next(filter(is_missing, paths), ""):
             return f"its save lacks {missing}"
-        index = shards.index
+        index = shards.index_path
         if (
             not index
             or index in present

@@ -193,6 +193,10 @@ class ScanFindings:
         """Return the files that are left out of such a folder, because they are secret."""
         return []
 
+    def is_linked(self, name: str) -> bool:
+        """Return whether a symlink that travels as a copy leads to such a folder."""
+        return False
+
     def is_marked(self, name: str, signature: Signature) -> bool:
         """Return whether the writer has shown that this state of the file is final."""
         return False

@@ -267,6 +267,9 @@ class Scanner(ScanFindings):
         folder = self.folders.found.get(name)
         return [] if folder is None else [name + path for path in folder.secrets]
 
+    def is_linked(self, name: str) -> bool:
+        return any(folder.name == name != link for link, folder in self.folders.found.items())
+
     def _note_renames(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         file_events().take_rename(self.top)
         for name, signature in found.items():

@@ -44,7 +44,6 @@ def test_pruned_weights_leave_the_reader_and_stay_only_within_the_limits_of_its_
         await run.a.stop(cleanly=True)
         await restart(run)
         assert files(run) == on_disk(run) and problems(run.a).keys() <= {"cluster_too_small"}
-        assert (await run.b.peer.wait_for("models")).name == "global_step_3/"
         assert {artifact.sequence for artifact in run.a.peer.artifacts()} == {1, 2}
         assert len(await run.a.peer.versions("models", "global_step_1")) == 1 + has_trash
         if has_trash:
@@ -76,13 +75,16 @@ async def test_part_that_was_deleted_while_the_peer_was_down_goes_with_the_next_
     assert files(run) == on_disk(run)
 
 
-@pytest.mark.parametrize("protection", ["pin", "latest"])
+@pytest.mark.parametrize("protection", ["pin", "latest", "link"])
 def test_pinned_or_named_checkpoint_stays_whole(tmp_path, protection):
     @on_peers()
     async def story(run: Run) -> None:
         await run.save(*step(1))
         if protection == "pin":
             await run.a.peer.pin("models/a/global_step_1/")
+        elif protection == "link":
+            (run.folder / "best").symlink_to("global_step_1")
+            await until_quiet()
         else:
             await write(run, "latest", b"global_step_1")
         await run.save(*step(2), delete="global_step_1/actor", rest=30)

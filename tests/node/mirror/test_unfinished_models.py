@@ -3,9 +3,12 @@
 Variants of which names are unfinished are rows in `tests/folders/mirror/test_unfinished_models.py`.
 """
 
+import os
+
 import pytest
 import trio
 
+from tests.helpers.mirrors.companion_files import always
 from tests.helpers.mirrors.mirror_run import Run, files, on_peers, write
 from tests.helpers.mirrors.rank_files import write as write_on
 from tests.helpers.virtual.quiet import until_quiet
@@ -56,9 +59,10 @@ async def test_first_save_of_over_a_minute_is_one_save(run: Run) -> None:
     await run.save("step-1/config", rest=0)
     for number in range(1, 19):
         await run.save(f"step-1/model-{number:05}-of-00018.bin", rest=4)
-    assert not run.problem("not_published")
-    await write_index(run, "step-1")
-    assert run.a.peer.status()["saves"][0]["last"]["files"] == 20
+    assert not files(run) and not run.problem("not_published")
+    write_on(run.a, f"step-1/{INDEX}", b"{}")
+    await always(lambda: len(files(run)) in (0, 20), 15)
+    assert len(files(run)) == 20
 
 
 @pytest.mark.parametrize(("working_name", "first_judged"), [("tmp-rank{}.bin", 1), ("gathered{}.bin", 2)])
@@ -91,16 +95,25 @@ async def test_machines_that_each_write_one_shard_do_not_wait_for_each_other(sta
         assert {*paths(f"models/{step}", *SHARDS, INDEX)} <= {*tree(c)}
 
 
-@on_peers()
-async def test_link_that_moves_to_a_save_under_way_keeps_its_earlier_copy(run: Run) -> None:
-    link = run.folder / "last"
-    for step in ("step_1", "step_2"):
-        (run.folder / step).mkdir()
-        await write(run, f"{step}/config.json", b'"%s"' % step.encode())
-        link.unlink(missing_ok=True)
-        link.symlink_to(step)
-        if step == "step_2":
-            await trio.sleep(LONG)
-            assert {"last/config.json", "last/model.bin"} <= files(run)
-        await run.save(f"{step}/model.bin")
-    assert (run.b.inbox / "models/last/model.bin").read_bytes() == (link / "model.bin").read_bytes()
+@pytest.mark.parametrize("written", [None, [], ["config.json"], ["config.json", "optimizer.bin"]])
+def test_link_that_moves_to_a_save_under_way_keeps_its_earlier_copy(tmp_path, written):
+    @on_peers()
+    async def story(run: Run) -> None:
+        link = run.folder / "last"
+        link.symlink_to("step_1")
+        await run.save("step_1/model.bin", "step_1/optimizer.bin", rest=0)
+        await write(run, "step_1/config.json", b"{}")
+        if written is not None:
+            (run.folder / "step_2").mkdir()
+        for name in written or ():
+            write_on(run.a, f"step_2/{name}", b"{}")
+        link.unlink()
+        link.symlink_to("step_2")
+        moved_at = max([link.lstat().st_mtime, *(file.stat().st_mtime for file in link.glob("*"))]) + 1
+        os.utime(link, (moved_at, moved_at), follow_symlinks=False)
+        await always(lambda: "last/model.bin" in files(run), 30)
+        await run.save("step_2/model.bin", "step_2/optimizer.bin", rest=0)
+        await write(run, "step_2/config.json", b"{}")
+        assert (run.b.inbox / "models/last/model.bin").read_bytes() == (link / "model.bin").read_bytes()
+
+    story(tmp_path)
