@@ -26,8 +26,14 @@ from ringgossip.content.record import Record
 from ringgossip.folders.mirror.save import SaveBatch
 from ringgossip.folders.mirror.saves import Saves
 from ringgossip.folders.mirror.truncated_shards import truncated_shards
+from ringgossip.folders.mirror.unfinished_models import UnfinishedModels
 from ringgossip.folders.sharing.advice import publish_command
-from ringgossip.folders.sharing.checkpoint_folders import NOT_ONE_CHECKPOINT, Completion, is_misjudged
+from ringgossip.folders.sharing.checkpoint_folders import (
+    NOT_ONE_CHECKPOINT,
+    PARTLY_DELETED,
+    Completion,
+    is_misjudged,
+)
 from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.folders.sharing.saves import ShareSaves
 from ringgossip.folders.sharing.settling import Settling
@@ -140,6 +146,7 @@ class SharedFolder:
         self._workers = workers
         self._names = names
         self._completion = Completion(share, records.listed, records.has_ended)
+        self._unfinished_models = UnfinishedModels(self.settling, records, self.scanner.selection.selects)
         self.scanner.folders.in_pieces = records.in_pieces()
         self.scanner.folders.stay_whole = records.whole_folders()
         self.scanner.folders.links = records.links()
@@ -263,7 +270,7 @@ class SharedFolder:
         began = clock.monotonic()
         backlog.take_back(found, scan.gone or ())
         absent = names.absences.scanned(settling, found, scan.gone)
-        settling.unfinished = self._unfinished(scan) | self._split_misjudged()
+        settling.unfinished = self._unfinished(scan, now) | self._split_misjudged()
         for name in self.scanner.still_saving:
             settling.restart_settle_time(name, now)
         backlog.add(
@@ -420,13 +427,23 @@ class SharedFolder:
             return self._share_saves.scanned(ready)
         batches = self.saves.scanned(ready, now, scan.examined)
         self.settling.held, self.settling.logs = self.saves.held, self.saves.logs
-        return batches
+        prunings = self.settling.prunings
+        return [
+            SaveBatch(names, prunings[names[0]].successors if names[0] in prunings else earlier)
+            for names, earlier in batches
+        ]
 
-    def _unfinished(self, scan: Scan) -> dict[str, str]:
-        folders = self._completion.scanned(self.scanner.folders.found, self.settling.seen)
+    def _unfinished(self, scan: Scan, now: float) -> dict[str, str]:
+        settling = self.settling
+        folders = self._completion.scanned(self.scanner.folders.found, settling.seen)
         if not self.share.mirrors_models:
             return folders
-        return folders | truncated_shards(scan.found, scan.gone, self.settling.seen, self._names.records)
+        settling.partly_deleted = [name for name, why in folders.items() if why == PARTLY_DELETED]
+        settling.keep_prunings(scan.found)
+        mixed = truncated_shards(scan.found, scan.gone, settling.seen, self._names.records)
+        settling.unfinished_models = self._unfinished_models.scanned(scan.found, scan.gone, now)
+        reasons = settling.unfinished_models | folders | mixed
+        return {name: why for name, why in reasons.items() if name not in settling.prunings}
 
     def _split_misjudged(self) -> dict[str, str]:
         """Give up the folders that cannot be published whole, and return name -> reason."""
