@@ -39,9 +39,10 @@ _CONFIGURATION: Final = re.compile(
 _LOG: Final = re.compile(r"\.(jsonl|log|out|err|csv)$|\.tfevents\.")
 _TEXT: Final = re.compile(r"\.(json|ya?ml|toml|txt|md|py|sh|sha256)$")
 _TRAINING_STATE: Final = re.compile(
-    r"optim|^opt(?![a-z])|sched|scaler|rng|training_args|replay|\.examples$|vecnormalize", re.IGNORECASE
+    r"optim|^opt(?![a-z])|sched|scaler|rng|random_state|training_args|replay|\.examples$|vecnormalize",
+    re.IGNORECASE,
 )
-_SHARD_OF: Final = re.compile(r"[-_]\d+-of-(\d+)")
+_SHARD_OF: Final = re.compile(r"-\d{5}-of-(\d{5,6})")  # The padding tells it from `epoch-3-of-10.pt`.
 _RANK: Final = re.compile(r"(?<![a-z])((?:rank|shard|part)[-_=]?)\d+", re.IGNORECASE)
 _NUMBER_IN_WORD: Final = re.compile(r"[a-z]\d+(\.\w+)*(/|$)", re.IGNORECASE)
 _VERSION_NUMBER: Final = re.compile(r"(?<![a-z])v\d+(\.\w+)*(/|$)", re.IGNORECASE)
@@ -146,7 +147,7 @@ def _location(name: str, shape: Shape) -> Location:
 
 def _step(path: str) -> int:
     """Return the 400 of `epoch=3-step=400-loss=0.25.ckpt`; 0 if the path has only scores and ids."""
-    for pattern in r"step[-_=]?(\d+)", r"(?<![\d.])(\d+)(?![a-z\d]|\.\d)":
+    for pattern in r"step[-_=]?(\d+)", r"(?<![\d.])(?<!of-)(\d+)(?![a-z\d]|\.\d)":
         if found := re.findall(pattern, _SUFFIXES.sub("", path), re.IGNORECASE):
             return int(found[-1])
     return 0

@@ -14,6 +14,7 @@ from hashlib import blake2b
 from posixpath import basename
 from typing import Final
 
+from ringgossip.content.loading import is_training_state
 from ringgossip.content.order import pattern_of
 from ringgossip.content.record import Record
 
@@ -24,10 +25,7 @@ _MAX_COUNTED: Final = 16  # files of one pattern; more would crowd the other par
 _NO_PART: Final = bytes(_HASH_BYTES)  # With this hash, old records mark a folder that has files of ranks.
 _NOT_FOR_PROGRAMS: Final = (".log", ".md", ".png", ".jpg", ".gif", ".mp4")
 _TEXT: Final = (".json", ".jsonl", ".txt", ".yaml", ".yml", ".csv")
-_BESIDE_WEIGHTS: Final = re.compile(
-    r"optim|^opt(?![a-z])|sched|scaler|rng|random_state|training_args|tokenizer|^spiece|\.(jinja|py|toml)$",
-    re.IGNORECASE,
-)
+_BESIDE_WEIGHTS: Final = re.compile(r"tokenizer|^spiece|\.(jinja|py|toml)$", re.IGNORECASE)
 _QUIET_NS: Final = 5 * 10**9
 
 
@@ -43,7 +41,7 @@ def is_text(path: str) -> bool:
 
 def may_be_model(path: str) -> bool:
     """Return False for a file whose name shows that it is text, a tokenizer, or the state of a trainer."""
-    return not is_text(path) and _BESIDE_WEIGHTS.search(basename(path)) is None
+    return not (is_text(path) or is_training_state(path) or _BESIDE_WEIGHTS.search(basename(path)))
 
 
 def without_notes(times: Mapping[str, int], last_file: str = "") -> list[str]:

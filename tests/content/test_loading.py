@@ -22,6 +22,7 @@ LISTED = {
         ("2027-01-05/ckpt/last.ckpt", "2027-01-05/ckpt/last.ckpt", FILE, "*-*-*/ckpt/last.ckpt", 5),
         ("epoch=3-step=400-loss=0.25.ckpt", None, FILE, "epoch=*-step=*-loss=*.ckpt", 400),
         ("rl_model_10000_steps.zip", None, FILE, "rl_model_*_steps.zip", 10000),
+        ("epoch-3-of-10.pt", None, FILE, "epoch-*-of-10.pt", 3),
         ("policy_v2.pt", None, FILE, "policy_v*.pt", 2),
         ("canonical_hex8_2p.pth", None, FILE, "canonical_hex8_2p.pth", None),
         ("policy/model.safetensors", "policy", FOLDER, "policy", None),

@@ -28,6 +28,7 @@ from ringgossip.content.loading import (
 )
 from ringgossip.content.named_paths import named_path
 from ringgossip.content.order import numbers, position
+from ringgossip.content.pruned import pruned_from
 from ringgossip.content.record import Record, publication_of
 from ringgossip.content.saves import members_of
 from ringgossip.content.series import numbering_of, series_of
@@ -104,7 +105,7 @@ def may_be_loaded(name: str, size: int) -> bool:
 
 def _may_be_loaded(record: Record) -> bool:
     name = record.name
-    if not record.size or is_text(name) or is_bundle(record) or named_path(record):
+    if not record.size or is_text(name) or is_bundle(record) or named_path(record) or pruned_from(record):
         return False
     if record.kind != "models" or record.is_folder or may_be_loaded(name, record.size):
         return True

@@ -239,6 +239,22 @@ async def test_name_chooses_a_model_inside_a_step(run: Run):
 
 
 @on_peers()
+async def test_rest_of_a_pruned_step_is_no_new_checkpoint(run: Run):
+    worker = Worker(run.b)
+    for step in 1, 2:
+        top = f"global_step_{step}"
+        await put(run.folder, pretrained(f"{top}/actor", step) | {f"{top}/data.pt": b"\0data"})
+    assert await worker.next() == "global_step_2"
+    await run.save(delete="global_step_1/actor", rest=60)
+    assert not (run.b.inbox / "models/global_step_1/actor").exists()
+    await worker.gets_nothing()
+    await run.save(delete="global_step_2", rest=0)
+    await run.a.peer.expire(run.folder)
+    await trio.sleep(30)
+    await worker.gets_nothing(match="none is published")
+
+
+@on_peers()
 async def test_worker_takes_the_final_model_and_later_steps_but_no_copy_or_best_model(run: Run):
     worker = Worker(run.b)
     for step in 1, 2:
