@@ -64,11 +64,18 @@ def is_same_save(record: Record, other: Record) -> bool:
     return is_simultaneous and bool(record.attrs.partners and other.attrs.partners)
 
 
-def overwriting_save(record: Record) -> SaveId | None:
-    """Return the save of a large file that each save overwrites; None for any other file."""
-    if not record.attrs.partners or not record.is_overwritten or record.size <= TINY_BYTES:
+def save_id(record: Record) -> SaveId | None:
+    """Return what the versions of one save have in common; None for a file that was saved alone."""
+    if not record.attrs.partners:
         return None
     return record.kind, record.origin, record.attrs.published_at
+
+
+def overwriting_save(record: Record) -> SaveId | None:
+    """Return the save of a large file that each save overwrites; None for any other file."""
+    if not record.is_overwritten or record.size <= TINY_BYTES:
+        return None
+    return save_id(record)
 
 
 def writing_order(record: Record) -> tuple[int, bool, int]:

@@ -63,6 +63,7 @@ class DownloadBacklog:
     def remove(self, key: ArtifactKey) -> None:
         """Forget an artifact that waits for a slot, a retry or a source."""
         self._dequeue(key)
+        self.queue.forget_newer(key)
         self.backoff.leave(key)
         self.unserved.pop(key)
 
@@ -120,7 +121,13 @@ class DownloadBacklog:
         return [Emit(ArtifactRejected(record.key.text, record.sequence, reason))]
 
     def await_source(self, record: Record, holders: list[PeerId], now: float, since: float = NEVER) -> None:
-        """Park a version until one of `holders` serves again, or any peer confirms a copy."""
+        """Park a version until one of `holders` serves again, or any peer confirms a copy.
+
+        If a newer version waits behind it, that one is queued instead.
+        """
+        if (newer := self.queue.take_newer(record)) is not None:
+            self._enqueue(newer, now)
+            return
         before = self.unserved.get(record.key)
         since = min(since, now if before is None else before.since)
         names = [self._availability.name_of(peer) for peer in holders]

@@ -23,7 +23,7 @@ from math import log
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import SaveId, overwriting_save
+from ringgossip.content.saves import SaveId, overwriting_save, save_id
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import NEVER, Out, RandomSource
 
@@ -49,7 +49,9 @@ class DownloadQueue:
         self._latest: dict[str, list[tuple[int, int, QueueEntry]]] = {kind: [] for kind in self._heaps}
         self._serial = 0
         self._deferred: dict[ArtifactKey, Record] = {}
-        self._by_save: dict[SaveId, dict[ArtifactKey, None]] = {}  # the entries with an `overwriting_save`
+        # The entries that a later save has overwritten, or probably will.
+        self._by_save: dict[SaveId, dict[ArtifactKey, None]] = {}
+        self._newer: dict[ArtifactKey, Record] = {}  # see `put_behind`
 
     def __len__(self) -> int:
         return sum(map(len, self._entries.values())) + len(self._deferred)
@@ -104,8 +106,7 @@ class DownloadQueue:
         if record.key in entries:
             self._unindex(entries[record.key])
         entries[record.key] = entry
-        if (save := overwriting_save(record)) is not None:
-            self._by_save.setdefault(save, {})[record.key] = None
+        self._index(record)
         heappush(heap, entry)
         if len(heap) > 64 + 4 * len(entries):
             heap[:] = entries.values()
@@ -116,6 +117,20 @@ class DownloadQueue:
             heapify(latest)
         if len(entries) > _LONG:
             heappush(latest, (entry[0], -record.attrs.saved_at, entry))
+
+    def put_behind(self, newer: Record) -> None:
+        """Remember the version to download after the queued one of its artifact, until `take_newer`."""
+        self._newer[newer.key] = newer
+        self._index(self._entries[newer.kind][newer.key][-1])
+
+    def take_newer(self, record: Record) -> Record | None:
+        """Forget what `put_behind` has remembered of an artifact, and return it if it follows `record`."""
+        newer = self._newer.pop(record.key, None)
+        return newer if newer is not None and newer.sequence > record.sequence else None
+
+    def forget_newer(self, key: ArtifactKey) -> None:
+        """Undo `put_behind`."""
+        self._newer.pop(key, None)
 
     def _is_live(self, entry: QueueEntry) -> bool:
         record = entry[-1]
@@ -162,7 +177,7 @@ class DownloadQueue:
         return self._pop(key)
 
     def take_from_save(self, save: SaveId) -> QueueEntry | None:
-        """Remove and return an entry with this `overwriting_save` out of turn; None if there is none."""
+        """Remove and return an overwritten file of this save out of turn; None if there is none."""
         if save not in self._by_save:
             return None
         return self._pop(next(iter(self._by_save[save])))
@@ -172,10 +187,15 @@ class DownloadQueue:
         self._unindex(entry)
         return entry
 
+    def _index(self, record: Record) -> None:
+        save = save_id(record) if record.key in self._newer else overwriting_save(record)
+        if save is not None:
+            self._by_save.setdefault(save, {})[record.key] = None
+
     def _unindex(self, entry: QueueEntry) -> None:
         record = entry[-1]
-        if (save := overwriting_save(record)) is not None:
-            del self._by_save[save][record.key]
+        if (save := save_id(record)) is not None and save in self._by_save:
+            self._by_save[save].pop(record.key, None)
             if not self._by_save[save]:
                 del self._by_save[save]
 

@@ -9,8 +9,9 @@
   holder serves must not keep its slot.
 - A shard waits while its model's earlier save is being downloaded. On a slow link each shard would otherwise
   skip other saves, and they would never make a whole one.
-- For the same reason, the shards of a save start together, even if they outnumber the slots. A holder keeps
-  an overwritten version only for a download that has begun.
+- For the same reason, a save that has begun is finished: a newer version waits behind each of its queued
+  files. Those start even if they outnumber the slots, because a holder keeps an overwritten save only while
+  one of its files is being downloaded.
 - The download of a preview (`protocol/previews.py`) goes on as that of its signed version, once that has its
   turn. It is never parked or retried.
 - An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
@@ -26,6 +27,7 @@ from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import Record
 from ringgossip.content.saves import is_same_save, partners_of
+from ringgossip.content.series import numbering_of
 from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
@@ -167,7 +169,7 @@ class Lifecycle:
     def _is_of_same_files(self, pulled: Record, record: Record) -> bool:
         """Return whether two saves have a name in common, as `model_5.pt` and `model_8.pt` have `last.pt`."""
         is_partner = pulled.name in partners_of(record)
-        if not (is_partner or (record.size > TINY_BYTES and self._is_in_save_of(pulled, record))):
+        if not (is_partner or self._is_in_save_of(pulled, record)):
             return False
         # This test comes last: it is slow, and each queued file meets each running download.
         return self._demand.is_for_others(record) or not self._demand.is_for_others(pulled)
@@ -201,6 +203,7 @@ class Lifecycle:
         """Make the download of a preview that of its signed version. Its open requests stay valid."""
         self._slots.remove(pull)
         pull.record = record
+        pull.newer = self._backlog.queue.take_newer(record)
         pull.urgency = urgency
         pull.rank = self._demand.rank(record, pull.lane)
         pull.reserves_source = _may_go_soon(record)
@@ -221,6 +224,8 @@ class Lifecycle:
         lane = self._demand.lane(record)
         pull = Pull(record, self._demand.rank(record, lane), now, urgency, lane, last_progress=now)
         pull.shares_slot = shares_slot
+        if not record.is_preview:
+            pull.newer = self._backlog.queue.take_newer(record)
         pull.from_bucket = self._availability.from_bucket(record)
         pull.reserves_source = _may_go_soon(record)
         self._slots.add(pull)
@@ -399,8 +404,14 @@ class Lifecycle:
 
 
 def _may_go_soon(record: Record) -> bool:
-    """Return whether a trainer's next save may delete or overwrite a version before it has arrived."""
-    return record.kind == "models" and record.size > TINY_BYTES and not record.is_preview
+    """Return whether a trainer's next save may delete or overwrite a version before it has arrived.
+
+    A tiny file is not worth the extra messages, unless it is part of a save and has no step in its name.
+    On a slow link `step.json` arrives as late as the shards, which cannot be delivered without it.
+    """
+    if record.kind != "models" or record.is_preview:
+        return False
+    return record.size > TINY_BYTES or (bool(record.attrs.partners) and not numbering_of(record.name).step)
 
 
 def _is_part_of_save(record: Record) -> bool:

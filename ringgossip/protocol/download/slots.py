@@ -10,7 +10,7 @@ from math import ceil, inf
 
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import ArtifactKey
-from ringgossip.content.saves import SaveId, overwriting_save
+from ringgossip.content.saves import SaveId, save_id
 from ringgossip.protocol.download.download_queue import DownloadQueue
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.policy.download_order import is_rank_of_update
@@ -32,7 +32,7 @@ class Slots:
         self.by_root: dict[bytes, Pull] = {}  # all downloads
         self.by_key: dict[ArtifactKey, Pull] = {}  # those of signed versions
         self.previews: dict[bytes, Pull] = {}  # the others, by root
-        self.saves: Counter[SaveId] = Counter()  # downloads per `overwriting_save`
+        self.saves: Counter[SaveId] = Counter()  # downloads per save
         self._sharing = 0  # number of downloads that share the slot of their save
         self._active: dict[str, int] = {}  # downloads per kind
         self._ranks: Counter[int] = Counter()  # downloads per rank
@@ -46,7 +46,7 @@ class Slots:
             self.previews[pull.root] = pull
             return
         self.by_key[pull.record.key] = pull
-        if (save := overwriting_save(pull.record)) is not None:
+        if (save := save_id(pull.record)) is not None:
             self.saves[save] += 1
         if pull.shares_slot:
             self._sharing += 1
@@ -62,7 +62,7 @@ class Slots:
         if self.previews.pop(pull.root, None):
             return
         del self.by_key[pull.record.key]
-        if (save := overwriting_save(pull.record)) is not None:
+        if (save := save_id(pull.record)) is not None:
             self.saves -= Counter([save])
         if pull.shares_slot:
             self._sharing -= 1
@@ -105,7 +105,7 @@ class Slots:
         return self._open() < self._max_open() and self._moving() < self._settings.active
 
     def may_share_slot(self, save: SaveId | None) -> bool:
-        """Return whether a further file of this `overwriting_save` may start without a slot."""
+        """Return whether a further file of this save may start without a slot."""
         return save in self.saves and self._sharing < _MAX_SHARING
 
     def _open(self) -> int:

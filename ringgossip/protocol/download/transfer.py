@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import overwriting_save
+from ringgossip.content.saves import save_id
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Finalise, Out, RandomSource, RouteFailed, Send
@@ -231,6 +231,8 @@ class Transfer:
         queued = self.backlog.queue.get(record.key)
         if queued == record:
             self.backlog.enqueue(record, now)  # Its priority may have changed.
+        elif queued is not None and queued.sequence < record.sequence and self._is_rest_of_save(queued):
+            self.backlog.queue.put_behind(record)
         elif queued is None or queued.sequence <= record.sequence:
             if self._is_parked(record, insist):
                 return []
@@ -242,9 +244,14 @@ class Transfer:
             self.backlog.enqueue(record, now)
         return self._advance_for(record, now)
 
+    def _is_rest_of_save(self, queued: Record) -> bool:
+        """Return whether a version waits only for a slot, while other files of its save are downloading."""
+        is_of_running_save = save_id(queued) in self._slots.saves and not KINDS[queued.kind].live
+        return is_of_running_save and not self.backlog.queue.is_deferred(queued.key)
+
     def _advance_for(self, record: Record, now: float) -> Out:
         """Start downloads, unless a version that was just queued has to wait anyway."""
-        if self._slots.has_room(record.kind) or self._slots.may_share_slot(overwriting_save(record)):
+        if self._slots.has_room(record.kind) or self._slots.may_share_slot(save_id(record)):
             return self._lifecycle.advance(now)
         return []
 

@@ -344,7 +344,9 @@ class Machines:
             has_late_holders=lambda record: self.announcing.has_late_holders(record),
         )
         self.forwarding = Forwarding(self.settings.rules.forward, self.started_at)
-        self.versions = Versions(self.inventory, self.serving.is_pulled, restored.store)
+        self.versions = Versions(
+            self.inventory, self.serving.is_pulled, restored.store, self.serving.is_save_pulled
+        )
         self.quotas: Quotas = Quotas(self.rules, self.versions.replaced_by)
         self.ended_versions = EndedVersions(self.catalog, self.flags, self.versions, self._has_compared)
         self.replica_map = ReplicaMap(

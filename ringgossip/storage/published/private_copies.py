@@ -3,7 +3,7 @@
 | the source | its copy goes |
 |---|---|
 | is overwritten in place | with its version, or once that is no delta base any more |
-| may be overwritten in place, and is only needed as a delta base | also after a day, or if room is short |
+| may be overwritten in place by its second save | also after a day, or if room is short |
 | is a new checkpoint in a subfolder on NFS, so we must close it | also when unread, if the source is intact |
 | is deleted, and our descriptor is its last copy | with its version |
 | is about to be displaced by a delivery | with its version |
@@ -62,7 +62,9 @@ class PrivateCopies:
 
     def published(self, record: Record, source: StoredFile, *, is_overwritten: bool, is_first: bool) -> None:
         """Queue a version of ours, if it needs a copy."""
-        may_be_saved_again = is_first and may_have_weights(record) and not numbering_of(record.name).step
+        # A slow reader can use the weights only with the small files of their save, such as `step.json`.
+        is_worth_copying = may_have_weights(record) or bool(record.attrs.partners)
+        may_be_saved_again = is_first and is_worth_copying and not numbering_of(record.name).step
         if is_overwritten:
             self._queue.append((record, _Reason.OVERWRITTEN))
         elif is_new_model(record) and source.blocks_removal:

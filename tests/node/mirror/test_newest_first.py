@@ -1,12 +1,17 @@
 """A reader on a slow link gets the newest checkpoint of each series next, and shows it whole."""
 
+import json
 import os
 import re
 import shutil
+from unittest import mock
 
 import pytest
 import trio
 
+from ringgossip.events import ArtifactCompleted
+from ringgossip.protocol.download import slots
+from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -254,3 +259,53 @@ async def test_slow_worker_gets_whole_saves_of_more_overwritten_shards_than_slot
         assert len(steps) <= 1
         seen |= steps
     assert len(seen) >= 2
+
+
+def tensors(size: int, step: int) -> bytes:
+    head = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
+    return len(head).to_bytes(8, "little") + head + os.urandom(size - 4) + b"%4d" % step
+
+
+def save_shards(machine, count: int, size: int, step: int) -> list[str]:
+    shards = [f"model-{number + 1:05}-of-{count:05}.safetensors" for number in range(count)]
+    (top := machine.work / "models").mkdir(exist_ok=True)
+    (top / "config.json").write_text("{}")
+    for shard in shards:
+        (top / shard).write_bytes(tensors(size, step))
+    weight_map = {f"w{number}": shard for number, shard in enumerate(shards)}
+    (top / "model.safetensors.index.json").write_text(json.dumps({"weight_map": weight_map}))
+    (top / "step.json").write_text(json.dumps({"step": step}))
+    for file in top.glob("[!.]*"):
+        virtual_time.touch(file)
+    return shards
+
+
+def steps_in(machine, shards: list[str]) -> set[int]:
+    files = (machine.work / "models" / shard for shard in shards)
+    return {int(file.read_bytes()[-4:]) for file in files if file.exists()}
+
+
+@on(trainer=MIRROR, worker=SLOW)
+async def test_changing_step_file_makes_a_slow_worker_discard_no_model(start, trainer, worker):
+    events, shown = [], set()
+    worker.peer._engine.events.subscribe(events.append)
+    for step in range(1, 16):
+        shards = save_shards(trainer, 4, SIZE // 4, step)
+        for _ in range(SAVE_SECONDS + 1):
+            await trio.sleep(1)
+            shown |= steps_in(worker, shards)
+    completed = [event for event in events if isinstance(event, ArtifactCompleted)]
+    downloads = min(sum(event.artifact.endswith(shard) for event in completed) for shard in shards)
+    assert len(shown) == downloads >= 4 and 1 in shown
+
+
+@on(trainer=MIRROR, worker={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 100_000}})
+async def test_slow_worker_gets_whole_saves_of_more_shards_than_may_start_at_once(start, trainer, worker):
+    shown = set()
+    with mock.patch.object(slots, "_MAX_SHARING", 4):
+        for step in range(1, 8):
+            shards = save_shards(trainer, 30, 70_000, step)
+            await trio.sleep(SAVE_SECONDS)  # The link takes 21 s for a save.
+            assert len(steps_in(worker, shards)) <= 1
+            shown |= steps_in(worker, shards)
+    assert len(shown) >= 2 and 1 in shown

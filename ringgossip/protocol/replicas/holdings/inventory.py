@@ -33,6 +33,7 @@ from ringgossip.content.folders import Gaps
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.reverted_models import last_versions_of_runs
 from ringgossip.protocol.core import NEVER, Cause, Finalise
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking
@@ -197,15 +198,22 @@ class Inventory:
 class Versions:
     """The state machine that tracks each artifact's visible version and drops superseded ones."""
 
-    def __init__(self, inventory: Inventory, is_pulled: Callable[[bytes], bool], store: bytes = b"") -> None:
+    def __init__(
+        self,
+        inventory: Inventory,
+        is_pulled: Callable[[bytes], bool],
+        store: bytes = b"",
+        is_save_pulled: Callable[[Record], bool] = lambda record: False,
+    ) -> None:
         """Start without any versions.
 
-        `is_pulled` returns whether a peer is downloading a root from us. `store` is the id of our data
-        folder, which the records that we publish carry.
+        `is_pulled` returns whether a peer is downloading a root from us, and `is_save_pulled` whether any
+        file of a version's save. `store` is the id of our data folder, which our records carry.
         """
         self._inventory = inventory
         self._store = store
         self._is_root_pulled = is_pulled
+        self._is_save_pulled = is_save_pulled
         self._visible: dict[ArtifactKey, Record] = {}
         # The other versions held, each with `PREDECESSOR`, `ONLY_ONE_LEFT` or no claim.
         self._older: dict[ArtifactKey, dict[Record, Claim]] = {}
@@ -507,18 +515,27 @@ class Versions:
     def is_pulled(self, record: Record) -> bool:
         """Return whether a version must stay because a job is reading it, or a peer is downloading it.
 
+        A superseded version also stays while a peer downloads another file of its save. A slow worker gets
+        200 shards a few at a time, and can use none of them without the rest, or without their `step.json`.
+
         Downloads keep at most `MAX_SUPERSEDED` versions of an artifact that have no other claim.
         """
         if record in self._inventory.retained:
             return True
-        if not self._is_root_pulled(record.root):
+        if not (self._is_root_pulled(record.root) or self._is_rest_of_pulled_save(record)):
             return False
         if self.claims_on(record):
             return True
         # Slow peers could each hold another version of a 50 GB database, and so fill our disk.
         unclaimed = [held for held, claims in self.held_with_claims(record.key).items() if not claims]
-        only_pulled = [held for held in unclaimed if self._is_root_pulled(held.root)]
-        return record in only_pulled[-MAX_SUPERSEDED:]
+        begun = [held for held in unclaimed if self._is_root_pulled(held.root)]
+        awaited = [held for held in unclaimed if held not in begun and self._is_rest_of_pulled_save(held)]
+        # A file that several saves have in common makes them all seem pulled. The earliest one really is.
+        return record in [*reversed(awaited), *begun][-MAX_SUPERSEDED:]
+
+    def _is_rest_of_pulled_save(self, record: Record) -> bool:
+        is_superseded = record != self._visible.get(record.key) and not KINDS[record.kind].live
+        return is_superseded and bool(record.attrs.partners) and self._is_save_pulled(record)
 
     def awaits_earlier(self, record: Record) -> bool:
         """Return whether this version must stay for a predecessor that is still being downloaded.
