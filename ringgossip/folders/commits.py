@@ -538,12 +538,18 @@ class Commits:
             yield from self._tombstones(sent, sorted(passed), arrived)
 
     def _last_arrived(self, scope: str, sent: Sent) -> list[Record]:
-        """Return the listed files of the latest commit of which other machines have them all."""
+        """Return the listed files of the latest commit of which other machines have them all.
+
+        Only the last commit waits for the backups of files that its readers skip: a slow one omits most.
+        """
         commits: dict[int, list[Record]] = {}
         for record in (*self.records_in(scope), *filter(None, map(self.listed, sent.deleted))):
             commits.setdefault(record.attrs.published_at, []).append(record)
-        latest_first = (commits[time] for time in sorted(commits, reverse=True))
-        return next((files for files in latest_first if all(map(self.is_copied, files))), [])
+        for time in sorted(commits, reverse=True):
+            unsent = filterfalse(self.is_copied, commits[time])
+            if all(time < max(commits) and self._query.has_only_skipping_holders(file) for file in unsent):
+                return commits[time]
+        return []
 
     def _tombstones(
         self, sent: Sent, names: list[str], staying: list[Record]

@@ -334,7 +334,7 @@ class DeletionPolicy:
         - Replaced files expire at once in a rotation, and else after `GRACE` seconds, in which an `rm -r`
           would reach the successors too.
         - Files with unsent successors expire after that time too, if no node is downloading them and one of
-          them never reached another node.
+          them never reached another node; or if the successors lack only backups of files that readers skip.
         - All others stay.
         """
         # A trainer that deletes step 5 first may yet be killed while it writes step 6. Wait for the outcome:
@@ -347,6 +347,11 @@ class DeletionPolicy:
             return False
         if verdict.state is not ReplacementState.SUCCESSOR_UNSENT:
             return verdict.state is ReplacementState.REPLACED
+        # A worker that skips `optimizer.pt` may get only every tenth as a backup. It keeps the last one by
+        # itself (`replicas/history/undo_copies.py`), so its folder need not keep the steps in between.
+        unsent = [new for new in verdict.successors if not self.is_copied(new)]
+        if unsent and all(map(self._query.has_only_skipping_holders, unsent)):
+            return True
         # The trainer saves faster than we can send. Skip this checkpoint, or a slow node would fall ever
         # further behind.
         is_downloading = any(self._query.is_pulled(record.root) for record in verdict.records)

@@ -58,7 +58,8 @@ class ResumePoint(NamedTuple):
 def why_out_of_reach(query: Queries, record: Record) -> str:
     """Return why a version cannot be fetched, and what to do."""
     if query.is_lost(record):
-        return f"no living node holds it; bring {record.origin} back, or go on without it"
+        earlier = "`rollback` to what `ringgossip versions models` lists, " if record.kind == "models" else ""
+        return f"no living node holds it; bring {record.origin} back, {earlier}or go on without it"
     return "only the bucket has it, and no node can read that now; see `ringgossip status`, and try again"
 
 

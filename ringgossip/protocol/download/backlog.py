@@ -19,7 +19,7 @@ from ringgossip.protocol.core import NEVER, Emit, NeedLink, Out
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.source_availability import SourceAvailability
-from ringgossip.protocol.download.turns import CheckpointTurns
+from ringgossip.protocol.download.turns import Turns
 from ringgossip.protocol.download.unserved import Unserved
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
@@ -41,7 +41,7 @@ class DownloadBacklog:
         backoff: RetryBackoff,
         quotas: Quotas,
         deferrals: Deferrals,
-        turns: CheckpointTurns,
+        turns: Turns,
     ) -> None:
         self._settings = settings
         self._demand = demand

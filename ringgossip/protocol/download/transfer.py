@@ -31,7 +31,7 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.source_availability import BucketSource, SourceAvailability
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.turns import CheckpointTurns
+from ringgossip.protocol.download.turns import CheckpointTurns, Turns
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.policy.download_order import SMALL_BYTES, SizeClass
@@ -147,19 +147,27 @@ class Transfer:
             pulls=slots.by_root,
             holders=holders,
         )
-        self.turns = CheckpointTurns(
+
+        def is_urgent(record: Record) -> bool:
+            return is_requested(record) or demand.priority_of(record) == "critical"
+
+        own_turns = CheckpointTurns(
+            catalog=rules.catalog,
+            wall=wall,
+            # A thin copy has arrived, as far as readers here are concerned. If a user requests the rest, that
+            # takes no turn from the next checkpoint.
+            is_active=lambda record: self.is_active(record) and not demand.has_thin_copy(record),
+            is_urgent=lambda record: is_urgent(record) or demand.has_thin_copy(record),
+            pulled=self._pulled_for_own_use,
+        )
+        backup_turns = CheckpointTurns(
             catalog=rules.catalog,
             wall=wall,
             is_active=self.is_active,
-            # The rest of a thin copy takes no turn from the next checkpoint: its priority decides.
-            is_urgent=lambda record: (
-                is_requested(record)
-                or demand.priority_of(record) == "critical"
-                or demand.has_thin_copy(record)
-            ),
-            is_backup=demand.is_for_others,
-            pulled=lambda key: pull.record if (pull := slots.by_key.get(key)) else None,
+            is_urgent=is_urgent,
+            pulled=lambda key: None,  # No reader here waits for an overwritten file of such a save.
         )
+        self.turns = Turns(own=own_turns, backups=backup_turns, is_backup=demand.is_for_others)
         self.backlog = backlog = DownloadBacklog(
             settings=settings,
             demand=demand,
@@ -483,12 +491,14 @@ class Transfer:
 
     def is_active(self, record: Record) -> bool:
         """Return whether this version is queued, or has a slot and is not reported as stalled."""
-        if self._demand.has_thin_copy(record):
-            return False  # It has arrived, as far as readers here are concerned.
         pull = self._slots.by_key.get(record.key)
         if pull is None:
             return self.backlog.queue.get(record.key) == record
         return pull.record == record and not pull.stall_reported
+
+    def _pulled_for_own_use(self, key: ArtifactKey) -> Record | None:
+        pull = self._slots.by_key.get(key)
+        return None if pull is None or self._demand.is_for_others(pull.record) else pull.record
 
     def is_progressing(self, record: Record, now: float) -> bool:
         """Return whether this version is being downloaded and is not stalled."""

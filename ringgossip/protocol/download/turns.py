@@ -7,10 +7,13 @@ that has arrived, the newest one that waits gets the next turn. Each series has 
 - An older checkpoint may be *needed*: a caller waits for it, or it was saved with the only `config.json`.
   Those get every other turn.
 - A turn includes what its save has overwritten, such as `last.pt`, so that the next turn and the next version
-  of that file are of one save. It does not wait for files that we skip, and only hold as backup copies.
+  of that file are of one save.
 - While turns are short, each has twice the checkpoints of the last, so that round trips do not limit the
   download of thousands of small ones.
 - A node that catches up learns of old checkpoints in any order. It waits a moment for the newest.
+
+Backup copies have turns of their own (`Turns`). So the next weights never wait for an `optimizer.pt` that we
+skip, and the rest of the link goes to one such backup at a time, instead of to ten that never finish.
 """
 
 from bisect import bisect_left, insort
@@ -60,7 +63,6 @@ class CheckpointTurns:
         wall: Callable[[float], float],
         is_active: Callable[[Record], bool],
         is_urgent: Callable[[Record], bool],
-        is_backup: Callable[[Record], bool],
         pulled: Callable[[ArtifactKey], Record | None],
     ) -> None:
         """`is_active` returns whether a version has a slot and is not stalled, or waits for a slot.
@@ -71,13 +73,11 @@ class CheckpointTurns:
         self._wall = wall
         self._is_active = is_active
         self._is_urgent = is_urgent
-        self._is_backup = is_backup
         self._pulled = pulled
         self._series: dict[str, _Series] = {}
         self._waiting: _Files = {}
         self._waiting_by_group: dict[_Group, _Files] = {}
         self._under_way: dict[_Group, _Files] = {}
-        self._awaited: dict[_Group, _Files] = {}  # those under way that are no backup copies
         self._series_by_group: dict[_Group, dict[str, None]] = {}  # of those under way
         self._series_by_partner: dict[ArtifactKey, dict[str, None]] = {}  # see `_Series.partners`
         self._to_check: dict[str, None] = {}  # series that may be free for a turn
@@ -166,14 +166,14 @@ class CheckpointTurns:
 
     def _is_busy(self, series: _Series) -> bool:
         for group in series.turn:
-            files = self._awaited.get(group) or self._under_way.get(group, {})
+            files = self._under_way.get(group, {})
             if any(map(self._is_active, reversed(files.values()))):
                 return True
         return any(map(self._is_overwritten_and_arriving, series.partners))
 
     def _is_overwritten_and_arriving(self, key: ArtifactKey) -> bool:
         pulled, newest = self._pulled(key), self._catalog.get(key)
-        if pulled is None or newest is None or not newest.is_overwritten or self._is_backup(pulled):
+        if pulled is None or newest is None or not newest.is_overwritten:
             return False
         return self._is_active(pulled)
 
@@ -183,7 +183,6 @@ class CheckpointTurns:
         series.per_turn = min(2 * series.per_turn, _MAX_PER_TURN) if is_short else 1
         for group in series.turn:
             self._under_way.pop(group, None)
-            self._awaited.pop(group, None)
             self._to_check |= self._series_by_group.pop(group, {})
         for key in series.partners:
             del self._series_by_partner[key][name]
@@ -244,13 +243,56 @@ class CheckpointTurns:
             self._series[name].turn[group] = None
             self._under_way.setdefault(group, {})[record.key] = record
             self._series_by_group.setdefault(group, {})[name] = None
-            if not self._is_backup(record):
-                self._awaited.setdefault(group, {})[record.key] = record
         for partner in partners_of(record):
             if not numbering_of(partner).step:
                 key = record.key._replace(name=partner)
                 self._series[name].partners[key] = None
                 self._series_by_partner.setdefault(key, {})[name] = None
+
+
+class Turns:
+    """The turns of the checkpoints that this node uses, and those of its backup copies."""
+
+    def __init__(
+        self, *, own: CheckpointTurns, backups: CheckpointTurns, is_backup: Callable[[Record], bool]
+    ) -> None:
+        self.own = own
+        self.backups = backups
+        self._is_backup = is_backup
+
+    def __contains__(self, key: ArtifactKey) -> bool:
+        return key in self.own or key in self.backups
+
+    def defers(self, record: Record, now: float) -> bool:
+        """Return whether a version that is about to be queued must wait for `take_due`."""
+        if _series_name(record) is not None and self._is_backup(record):
+            self.own.remove(record.key)
+            return self.backups.defers(record, now)
+        self.backups.remove(record.key)
+        return self.own.defers(record, now)
+
+    def hurry(self, record: Record) -> None:
+        """Note that a caller waits for this version."""
+        self.own.hurry(record)
+        self.backups.hurry(record)
+
+    def remove(self, key: ArtifactKey) -> None:
+        """Forget an artifact that waits for a turn."""
+        self.own.remove(key)
+        self.backups.remove(key)
+
+    def check(self, record: Record) -> None:
+        """Note that a version may no longer be active, which may end a turn."""
+        self.own.check(record)
+        self.backups.check(record)
+
+    def take_due(self, now: float) -> list[Record]:
+        """Begin the turns that are due, and return their versions, which the caller queues again."""
+        return self.own.take_due(now) + self.backups.take_due(now)
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return min(self.own.next_wakeup(), self.backups.next_wakeup())
 
 
 def _series_name(record: Record) -> str | None:

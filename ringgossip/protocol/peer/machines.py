@@ -532,6 +532,7 @@ class Machines:
         self.older_versions: OlderVersionLookup = OlderVersionLookup(context)
         self.shared_storage: SharedStorage = SharedStorage(context)
         self.last_checkpoints = LastCheckpoints(context)
+        self.last_backups = LastCheckpoints(context, needs_skipped=True)
         self.choice = Choice(
             context,
             older_versions=self.older_versions,
@@ -564,7 +565,7 @@ class Machines:
     def _build_history(self, context: Context, restored: Restored) -> None:
         """Construct the machines for expired, overwritten and deleted files."""
         self.trash = Trash(context, restored.disk, restored.packed)
-        self.undo = UndoCopies(context, guard=self.guard, trash=self.trash)
+        self.undo = UndoCopies(context, guard=self.guard, trash=self.trash, last_backups=self.last_backups)
         self.stored_form = StoredForm(context, guard=self.guard, trash=self.trash)
         self.trash_queries = TrashQueries(context, self.trash)
         self.expiry = Expiry(
@@ -575,7 +576,7 @@ class Machines:
             caught_up=self._has_compared,
         )
         self.expired_downloads = ExpiredDownloads(
-            self.catalog, self.transfer, self.last_checkpoints, self.placement.save_of
+            self.catalog, self.transfer, self.last_checkpoints, self.last_backups, self.placement.save_of
         )
 
     def _build_redundancy(self, context: Context, restored: Restored) -> None:

@@ -242,6 +242,7 @@ class Queries(MemberQueries):
         self.our_verdict = m.wants.our_verdict
         self.verdict_for = m.wants.verdict_for
         self.wants_now_or_later = m.wants.wants_now_or_later
+        self.has_only_skipping_holders = m.wants.has_only_skipping_holders
         self.full_quotas = m.quotas.full_accounts
         self.push_plan = m.rules.plan
         self.facts = m.rules.facts  # the metadata that we advertise

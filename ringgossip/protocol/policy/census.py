@@ -154,6 +154,17 @@ def skipping(peer: Candidate, record: Record) -> Skipping | None:
     return Skipping(tuple(InnerExclusions(rule.exclude, (record.name.removesuffix("/"),)) for rule in rules))
 
 
+def skips_part_of(peer: Candidate, record: Record) -> bool:
+    """Return whether a peer's `deliver:` rules exclude a file, or may exclude files of a folder.
+
+    If that peer stores the version in full, it does so only as a backup for other nodes.
+    """
+    if selects(peer, record):
+        return skipping(peer, record) is not None
+    without_exclude = (wanted._replace(exclude=()) for wanted in peer.filters if wanted.delivers)
+    return any(wanted.matches(record.kind, record.name, record.metadata) for wanted in without_exclude)
+
+
 def wanted_by_filter(name: str, matched: Filter) -> WantedBecause:
     """Return the verdict for a node that wants an artifact because of a filter."""
     return WantedBecause("role", f"{name}: its `want:` or `deliver:` names {matched}")

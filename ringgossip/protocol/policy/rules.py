@@ -37,6 +37,7 @@ from ringgossip.protocol.policy.census import (
     Census,
     selects,
     skipping,
+    skips_part_of,
     wanted_kinds,
     wants_some,
     with_narrowed_role,
@@ -292,6 +293,10 @@ class Rules:
     def skipping(self, record: Record) -> Skipping | None:
         """Return the files of a folder that none of our rules takes, if there may be any."""
         return skipping(self.myself(), record)
+
+    def skips_part_of(self, record: Record) -> bool:
+        """Return whether our `deliver:` rules exclude a file, or may exclude files of a folder."""
+        return skips_part_of(self.myself(), record)
 
     def has_unconfirmed_expiry(self, record: Record) -> bool:
         """Return whether a version is listed only because no member confirms our clock."""

@@ -309,3 +309,52 @@ async def test_slow_worker_gets_whole_saves_of_more_shards_than_may_start_at_onc
             assert len(steps_in(worker, shards)) <= 1
             shown |= steps_in(worker, shards)
     assert len(shown) >= 2 and 1 in shown
+
+
+SKIPPING = {"deliver": [MODELS | {"exclude": ["optimizer.bin"]}]}
+
+
+@pytest.mark.parametrize(
+    ("folder", "commits"),
+    [("checkpoint-{}", False), ("step-{}", False), ("step-{}", True)],
+    ids=["whole folders", "single files", "commits"],
+)
+def test_skipping_worker_follows_the_rotation_and_keeps_its_last_complete_backup(tmp_path, folder, commits):
+    size = 2**20
+    needed = 3 * size if folder == "checkpoint-{}" else size  # with the listing, and a chunk at the border
+    # The weights take the link for half the time, so the backup of an optimizer takes four saves.
+    worker = SKIPPING | {
+        "bandwidth": {"receive_bytes_per_second": needed // SAVE_SECONDS},
+        "disk": {"history_bytes": 0},
+    }
+
+    def complete_backups(machine) -> set[str]:
+        inventory = machine.peer._engine.core.machines.inventory
+        names = {record.name for record in inventory.whole_versions()}
+        with_optimizer = (name.removesuffix("optimizer.bin") for name in names if "model" not in name)
+        return {step for step in with_optimizer if step in names or f"{step}model.bin" in names}
+
+    @on(trainer={"share": [MODELS | {"mirror": True, "commits": commits}]}, worker=worker)
+    async def story(start, trainer, worker):
+        backups = set()
+        for step in range(1, 13):
+            write(trainer, f"{folder.format(step)}/model.bin", size - 1)
+            write(trainer, f"{folder.format(step)}/optimizer.bin", 4 * needed)
+            delete_step(trainer, [folder], step - 2)
+            if commits:
+                await trainer.peer.commit(trainer.work / "models")
+            await trio.sleep(2 * SAVE_SECONDS)
+            pulls = worker.peer._engine.core.query.pulls()
+            assert whole_steps(worker, [f"{folder}/model.bin"]) == [step - 1, step][step == 1 :]
+            assert len(pulls) <= 1
+            assert complete_backups(worker) or not backups
+            backups |= complete_backups(worker)
+        assert len(backups) >= 2 and len(complete_backups(worker)) <= 2
+
+        await trainer.stop()
+        last = max(complete_backups(worker), key=lambda name: int(re.sub(r"\D", "", name)))
+        await worker.peer.rollback("models", last, 1)
+        await trio.sleep(10)
+        assert f"{last}model.bin" in tree(worker)
+
+    story(tmp_path)

@@ -17,7 +17,13 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.census import WantedBecause, first_match, refusal_code, wanted_by_filter
+from ringgossip.protocol.policy.census import (
+    WantedBecause,
+    first_match,
+    refusal_code,
+    skips_part_of,
+    wanted_by_filter,
+)
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.receiving_rules import CODES, Candidate, Eligibility, Refusal
 from ringgossip.protocol.policy.rules import OVERDUE, Rules
@@ -82,6 +88,13 @@ class Wants:
     def chosen_holder_ids(self, record: Record) -> list[PeerId]:
         """Return the ids of `chosen_holders`."""
         return [candidate.peer for candidate in self.chosen_holders(record)]
+
+    def has_only_skipping_holders(self, record: Record) -> bool:
+        """Return whether a model's only full copies will be backups on readers that skip files of it."""
+        if record.kind != "models" or self._placement.bucket.takes(record.kind):
+            return False
+        holders = [holder for holder in self.chosen_holders(record) if holder.name != record.origin]
+        return bool(holders) and all(skips_part_of(holder, record) for holder in holders)
 
     def awaited_holders(self, record: Record) -> list[PeerId]:
         """Return the absent holders of an artifact that are expected back, and so are not replaced yet."""

@@ -6,6 +6,8 @@ slowly than the trainer writes would never get any.
 
 Therefore one expired save per series may finish, for as long as its downloads progress. The guard makes the
 sources keep those files during the download, and this node until it has a newer checkpoint.
+
+The same holds, separately, for the backup of the files that this node skips.
 """
 
 from collections.abc import Callable
@@ -31,12 +33,14 @@ class ExpiredDownloads:
         catalog: Catalog,
         transfer: Transfer,
         last_checkpoints: LastCheckpoints,
+        last_backups: LastCheckpoints,
         save_of: Callable[[Record], Members],
     ) -> None:
         self._save_of = save_of
         self._catalog = catalog
         self._transfer = transfer
         self._last_checkpoints = last_checkpoints
+        self._last_backups = last_backups
         self._finishing: dict[Record, None] = {}  # expired versions whose downloads may finish
         self._due = NEVER
 
@@ -50,8 +54,11 @@ class ExpiredDownloads:
         if record is None or not self._may_finish(record, now):
             return self._cancel_download(key, now)
         save = self._save_of(record)
+        is_backup = self._transfer.turns.backups.has_turn
         of_other_checkpoints = [
-            other for other in self._finishing if _is_other_checkpoint(other, record, save)
+            other
+            for other in self._finishing
+            if _is_other_checkpoint(other, record, save) and is_backup(other) == is_backup(record)
         ]
         if any(self._transfer.under_way(other.key) == other for other in of_other_checkpoints):
             return self._cancel_download(key, now)
@@ -85,11 +92,13 @@ class ExpiredDownloads:
         """Return whether an expired version is still arriving, and we hold no checkpoint that replaces it."""
         if is_bundle(record):
             return False  # A bundle has only a model's sidecars.
+        if self._transfer.turns.backups.has_turn(record):
+            return self._last_backups.is_last_of_series(record) and self._transfer.is_active(record)
         if not self._last_checkpoints.is_last_of_series(record):
             return False
         if self._transfer.has_thin_copy(record):
-            return False  # Only the files that we skip are still to arrive.
-        if self._transfer.turns.has_turn(record):
+            return False  # Only the files that we skip are still to arrive, and another step has their turn.
+        if self._transfer.turns.own.has_turn(record):
             return self._transfer.is_active(record)  # It may wait for a slot, behind other files of its save.
         return self._transfer.is_progressing(record, now)
 

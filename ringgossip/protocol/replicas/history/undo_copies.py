@@ -11,6 +11,9 @@ undo copy is one of two things:
 - A deleted file. When its tombstone arrives, we set our copy aside. When the trainer later deletes
   `step-200.pth`, that file displaces `step-100.pth` as the undo copy of their series.
 
+A node that skips `optimizer.pt` may store that file of only a few steps, as a backup. The last such step is
+displaced only by another complete one: it may be all from which a new trainer can resume.
+
 Undo copies also go when their author is outranked, and by whole saves at a limit of the history
 (`limits.py`). They may then go into the trash (`trash.py`).
 
@@ -27,7 +30,7 @@ from ringgossip.content.counted import checkpoint_of
 from ringgossip.content.markers import is_marker
 from ringgossip.content.order import is_older, position
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import partners_of
+from ringgossip.content.saves import partners_of, save_id
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.content.steps import SAME_STEP
 from ringgossip.events import ArtifactSetAside
@@ -43,6 +46,7 @@ from ringgossip.protocol.replicas.history.order import (
 )
 from ringgossip.protocol.replicas.history.trash import Trash
 from ringgossip.protocol.replicas.removal.guard import Guard
+from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles many changes
 _INTERVAL: Final = 30.0  # seconds between routine checks
@@ -53,7 +57,10 @@ _SAVED_TOGETHER: Final = 5000  # milliseconds within which files are taken for o
 class UndoCopies:
     """The state machine that sets deleted checkpoints aside, and proposes the removal of any undo copy."""
 
-    def __init__(self, context: Context, *, guard: Guard, trash: Trash) -> None:
+    def __init__(
+        self, context: Context, *, guard: Guard, trash: Trash, last_backups: LastCheckpoints
+    ) -> None:
+        self._last_backups = last_backups
         self._context = context
         self._catalog = context.catalog
         self._rules = context.rules
@@ -201,7 +208,7 @@ class UndoCopies:
         """Group the files of each checkpoint that were overwritten or deleted at once."""
         ended_at = {record: self._ended_at(record) for record in copies}
         # If a new model has arrived but its optimizer was lost, readers fall back to the previous pair.
-        needed = set(self._context.placement.maybe_of_last_whole_save(copies))
+        needed = set(self._context.placement.maybe_of_last_whole_save(copies)) | self._of_last_backups()
         saves: list[EndedSave] = []
         latest: dict[object, EndedSave] = {}
         steps_back: Counter[ArtifactKey] = Counter()  # A name may also have copies from earlier runs.
@@ -262,10 +269,23 @@ class UndoCopies:
             tombstone = self._ended_versions.set_aside[record.key]
             if self._qualifies_as_undo_copy(record, tombstone):
                 by_author_and_series.setdefault((record.origin, tombstone.series), []).append(record)
-        staying: set[Record] = set()
+        staying = self._of_last_backups()
         for ended in by_author_and_series.values():
             staying.update(self._last_checkpoint(ended))
         return set(self._set_aside_copies()) - staying
+
+    def _of_last_backups(self) -> set[Record]:
+        """Return the copies of the deleted steps that are, or are about to be, our last complete backup."""
+        if not any(rule.exclude for rule in self._rules.settings.want_filters):
+            return set()
+        inventory = self._context.inventory
+        arriving = (record for record, _chunks in inventory.partial.values())
+        skipped = filter(self._rules.skips_part_of, (*inventory.whole_versions(), *arriving))
+        backups = set(filter(self._last_backups.is_last_of_series, skipped))
+        saves = set(filter(None, map(save_id, backups)))
+        return {
+            record for record in self._set_aside_copies() if record in backups or save_id(record) in saves
+        }
 
     def _last_checkpoint(self, ended: list[Record]) -> list[Record]:
         """Return the files of the checkpoint that ended last; of several that ended at once, the newest.

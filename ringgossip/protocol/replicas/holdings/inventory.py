@@ -61,7 +61,7 @@ class Inventory:
         self._databases: dict[Record, None] = {}
         self._bytes: Counter[str] = Counter()
         self._bytes_by_origin: dict[str, Counter[str]] = {}
-        self.additions = 0  # versions added so far; a cache compares it to notice that one has arrived
+        self.additions = 0  # versions added or completed so far; a cache compares it to notice an arrival
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}  # downloads: root -> (record, chunks received)
         self.previews: dict[ArtifactKey, Record] = {}  # ours, which are served but not held
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
@@ -121,9 +121,11 @@ class Inventory:
 
     def set_gaps(self, record: Record, gaps: Gaps | None) -> None:
         """Note what our copy of a version lacks; None if it is whole."""
-        self._gaps.pop(record, None)
+        was_thin = self._gaps.pop(record, None) is not None
         if gaps is not None:
             self._gaps[record] = gaps
+        elif was_thin:
+            self.additions += 1
 
     def gaps_of(self, record: Record) -> Gaps | None:
         """Return what our copy of a version lacks, if it is thin."""

@@ -10,6 +10,9 @@ files are still downloading, and leave the node with two halves. That takes two 
 - We have its whole save, by `attrs.partners`. Readers use the same rule (`content/saves.py`).
 - If several machines (ranks) write one step, we have the files of every rank.
 
+A node that skips files asks twice. Its folder drops `step-100/` once `step-200/` has arrived without
+`optimizer.pt`. But as a backup, `step-100/` is replaced only by a checkpoint that has the skipped files too.
+
 An author expires a checkpoint with a tombstone that has `attrs.expired`. A name can also expire without one:
 by age, or because other authors have published enough later checkpoints.
 """
@@ -40,7 +43,10 @@ class _SuccessorSearch(NamedTuple):
 class LastCheckpoints:
     """Read-only queries about the checkpoints of a series that are held here."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *, needs_skipped: bool = False) -> None:
+        """With `needs_skipped`, a checkpoint is complete only with the files that we store as a backup."""
+        self._needs_skipped = needs_skipped
+        self._rules = context.rules
         self._catalog = context.catalog
         self._inventory = context.inventory
         self._wants = context.wants
@@ -115,9 +121,20 @@ class LastCheckpoints:
         files. A file that has expired or was withdrawn counts only if we still hold a version of it.
         """
         if self._catalog.unlisted(newest):
-            return bool(self._versions.claimed_versions(newest.key))
-        is_awaited = self._wants.wants_now_or_later(newest) and not self._versions.is_ours(newest)
-        return self._inventory.holds(newest) or not is_awaited
+            return bool(self._copies_of(newest.key))
+        is_awaited = self._is_expected(newest) and not self._versions.is_ours(newest)
+        return self._holds(newest) or not is_awaited
+
+    def _holds(self, record: Record) -> bool:
+        return self._inventory.holds_whole(record) if self._needs_skipped else self._inventory.holds(record)
+
+    def _copies_of(self, key: ArtifactKey) -> list[Record]:
+        return list(filter(self._holds, self._versions.claimed_versions(key)))
+
+    def _is_expected(self, record: Record) -> bool:
+        """Return whether a version's checkpoint is incomplete here until we have downloaded it."""
+        is_skipped = not record.is_folder and self._rules.skips_part_of(record)
+        return (self._needs_skipped or not is_skipped) and self._wants.wants_now_or_later(record)
 
     def _replacements(self, record: Record, withdrawal: Record) -> list[Record]:
         """Return some files of a complete save here that replaces `record`; empty if there is no such save.
@@ -144,7 +161,7 @@ class LastCheckpoints:
 
     def _is_reusable(self, search: _SuccessorSearch, record: Record) -> bool:
         """Return whether the result of a search with the same inputs is valid for `record` now."""
-        if not all(self._inventory.holds(file) for file in search.files):
+        if not all(map(self._holds, search.files)):
             return False
         if search.is_named_save:
             return True
@@ -170,7 +187,11 @@ class LastCheckpoints:
         """
         saves_by_author: dict[str, WholeSaves] = {}
         for candidate in self._inventory.of_series(record.series):
-            if candidate.name in skip or not self._can_replace(candidate, record):
+            if (
+                candidate.name in skip
+                or not self._holds(candidate)
+                or not self._can_replace(candidate, record)
+            ):
                 continue
             if not self._leaves_complete_step(record, candidate):
                 continue
@@ -202,10 +223,10 @@ class LastCheckpoints:
             # A trainer that has taken over may go back to a checkpoint of its predecessor.
             newest = self._catalog.get(key) or self._catalog.latest(key.kind, name)
             key = key if newest is None else newest.key
-            held = sorted(self._versions.claimed_versions(key), key=lambda record: -record.sequence)
+            held = sorted(self._copies_of(key), key=lambda record: -record.sequence)
             if newest is not None and newest.withdrawn:
                 return [newest, *held]
-            is_expected = newest is None or self._wants.wants_now_or_later(newest)
+            is_expected = newest is None or self._is_expected(newest)
             if not held and not is_expected:
                 return None
             return held
