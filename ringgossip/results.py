@@ -149,14 +149,24 @@ class Receipt(_ReceiptFields, HasJson):
     already published.
     """
 
-    __slots__ = ()
+    # Programs unpack the tuple, so these are attributes only. They are None unless `rollback` made it.
+    restored: tuple[str, ...] | None = None  # the names that got an earlier content
+    resume_from: str | None = None  # the path of the model for a trainer, if this peer has all of it
+
+    def noted(self, *, restored: tuple[str, ...], resume_from: str | None) -> Self:
+        """Set the attributes that are not part of the tuple, and return the receipt."""
+        vars(self).update(restored=restored, resume_from=resume_from)
+        return self
 
     @classmethod
     def read(cls, data: Mapping[str, Any]) -> Receipt:
         """Build a receipt from the output of `as_dict`."""
-        artifact, data = Artifact.read(data["artifact"]), data["receipt"]
-        holders, missing, warnings = (tuple(data[key]) for key in ("holders", "missing", "warnings"))
-        return cls(artifact, data["copies"], data["wanted"], holders, missing, data["unchanged"], warnings)
+        artifact, row = Artifact.read(data["artifact"]), data["receipt"]
+        holders, missing, warnings = (tuple(row[key]) for key in ("holders", "missing", "warnings"))
+        receipt = cls(artifact, row["copies"], row["wanted"], holders, missing, row["unchanged"], warnings)
+        if "restored" not in data:
+            return receipt
+        return receipt.noted(restored=tuple(data["restored"]), resume_from=data["resume_from"])
 
     @property
     def fulfilled(self) -> bool:
@@ -164,8 +174,8 @@ class Receipt(_ReceiptFields, HasJson):
         return self.copies >= self.wanted
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the receipt as `ringgossip publish --json` prints it."""
-        return {
+        """Return the receipt as `ringgossip publish --json` or `rollback --json` prints it."""
+        published = {
             "artifact": self.artifact.as_dict(),
             "receipt": {
                 "copies": self.copies,
@@ -176,6 +186,9 @@ class Receipt(_ReceiptFields, HasJson):
                 "warnings": list(self.warnings),
             },
         }
+        if self.restored is None:
+            return published
+        return published | {"restored": list(self.restored), "resume_from": self.resume_from}
 
 
 class CommitReceipt(NamedTuple):

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, nodes_text, printable
+from ringgossip._base.text import bytes_text, command_for, nodes_text, printable
 from ringgossip.cli.artifacts import copies_option, receipt_text, timeout_option
 from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
 from ringgossip.cli.output import count_only, emit, table
 
 if TYPE_CHECKING:
-    from ringgossip.results import Version
+    from ringgossip.results import Receipt, Version
 
 
 @click.command("versions", epilog=KINDS_HELP)
@@ -90,14 +90,27 @@ def _time(seconds: float | None) -> str:
 def rollback_command(kind: str, name: str, to: int, data: Path | None, as_json: bool, **options: Any) -> int:
     """Publish the content of version N of NAME as its next version.
 
-    Works on any node that may publish NAME. Nodes that hold version N transfer nothing,
-    and no file of yours is changed. Exit code 1 if fewer than --copies nodes have it
-    in time; it stays published.
+    Works on any node that may publish NAME. Nodes that hold version N transfer nothing.
+    Your trainer's own files stay as they are, so resume from the path on the last line.
+    Exit code 1 if fewer than --copies nodes have it in time; it stays published.
 
-    A shard index brings its shards, and a folder that a mirror has ended all its files.
+    A model brings its links and copies, whichever trainer saved them, a shard index its
+    shards, and a folder that a mirror has ended all its files. Inboxes get them again.
     """
     with local_client(data) as client:
         receipt = client.rollback(kind, name, to=to, **options)
-    text = f"{receipt_text(receipt)}\nIt has the content of version {to}."
-    emit(receipt.as_dict(), as_json, lambda: text)
+    emit(receipt.as_dict(), as_json, lambda: _rollback_text(receipt, to))
     return 0 if receipt.fulfilled else 1
+
+
+def _rollback_text(receipt: "Receipt", to: int) -> str:
+    """List what a rollback has changed. For a model, end with the path from which to resume."""
+    artifact = receipt.artifact
+    lines = [receipt_text(receipt), f"It has the content of version {to}."]
+    lines += [f"Also restored: {printable(name)}" for name in receipt.restored or () if name != artifact.name]
+    if receipt.resume_from is not None:
+        lines.append(f"Resume from {printable(receipt.resume_from)}")
+    elif artifact.kind == "models":
+        wait = command_for("wait", artifact.kind, artifact.name)
+        lines.append(f"On the trainer, resume from the path that `{printable(wait)}` prints.")
+    return "\n".join(lines)

@@ -73,7 +73,9 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
             "--skip",
             multiple=True,
             metavar="GLOB",
-            help="Do not download or deliver these files and folders of --deliver; repeatable.",
+            help="Do not deliver these files and folders of --deliver; repeatable. If too few other nodes "
+            "have them, they are still downloaded as a backup: last, and for one step at a time, the newest. "
+            "The last complete backup stays in the data folder until there is a newer one.",
         ),
         click.option(
             "--inbox", **folders, help="Put each file of the outboxes once into DIR/NODE/, to be taken away."

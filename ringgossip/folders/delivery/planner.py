@@ -211,8 +211,9 @@ class Planner:
         own = self.users.get(slot.path)
         roots = [own.root.hex()] if own is not None and own.kind == slot.kind else []
         if entry is not None and not entry.is_away:
+            latest = self.query.latest(entry.key.kind, entry.key.name) if entry.taken else None
             roots += [
-                *entry.taken,
+                *(entry.taken if latest is None else entry.taken_before(latest)),
                 *entry.prefixes,
                 # While a file is being replaced, its entry has no signature, and either content may be there.
                 *(content.root for content in entry.contents if entry.signature),

@@ -12,8 +12,9 @@ nodes keep it. We also decide when to release our copy, usually a descriptor tha
 | `NO_SUCCESSOR` | has no successor | no | stays: it is the last complete checkpoint |
 
 In the second row, the trainer saves faster than we can send. If a file of the deleted save has reached no
-other node, and none is downloading that save, they should fetch its successor instead. A file that was only
-renamed ends once it is safe under its new name.
+other node, and none is downloading that save, they should fetch its successor instead. The name also ends if
+the successor lacks only backups of files that readers skip. A file that was only renamed ends once it is safe
+under its new name.
 
 Files that were saved and deleted together get one row of this table, but each name gets its own tombstone:
 expiring everything up to `step-5.pt` would also end an older checkpoint that the trainer keeps as its best.

@@ -21,6 +21,7 @@ from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.verbs.gc import collect_garbage
 from ringgossip.node.verbs.lookup import artifact_key, local_artifact
 from ringgossip.node.verbs.offload import offload
+from ringgossip.node.verbs.resume_path import resume_path
 from ringgossip.node.verbs.versions import VersionVerbs
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
@@ -115,7 +116,10 @@ class PublishingVerbs:
         deadline = trio.current_time() + timeout
         answer = await self._versions.rollback(RollbackRequest(kind, name, to, origin, timeout, save))
         await self._await_copies(lambda: [answer.record], copies, deadline, None)
-        return self._receipt(answer, copies, answer.warnings)
+        path, notes = resume_path(self._engine, answer)
+        receipt = self._receipt(answer, copies, answer.warnings + notes)
+        restored = tuple(sorted(record.name for record in answer.restored))
+        return receipt.noted(restored=restored, resume_from=path)
 
     async def commit(
         self,

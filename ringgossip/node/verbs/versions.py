@@ -381,9 +381,10 @@ class VersionVerbs:
         _require_sequence(request.to)
         deadline = trio.current_time() + request.timeout
         answer = await self._publisher.roll_back(request)
-        if answer.unchanged:
-            return answer
-        late = await self._engine.request(ArrivalRequest(answer.record, deadline - trio.current_time()))
+        late: tuple[str, ...] = ()
+        # The named version comes first, so that a warning is about it. A trainer needs the others too.
+        for record in sorted(answer.restored, key=lambda record: record != answer.record):
+            late = late or await self._engine.request(ArrivalRequest(record, deadline - trio.current_time()))
         return answer._replace(warnings=answer.warnings + late)
 
 

@@ -74,9 +74,9 @@ from ringgossip.protocol.catalog.drafts import (
 )
 from ringgossip.protocol.catalog.reverted_models import may_begin_run, replaces_model, warning, with_way_back
 from ringgossip.protocol.catalog.rollback import (
+    is_ending_by_rollback,
     is_rollback,
     rollback_draft,
-    rolled_back_series,
     was_rolled_back,
 )
 from ringgossip.protocol.context import Context
@@ -305,15 +305,24 @@ class Authorship:
         out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, attrs)
         return out + self.publish(draft, now)
 
-    def cut_off(self, record: Record, now: float, *, keeps_history: bool = False) -> Out:
-        """End another author's mirrored version, by a tombstone of ours under its name."""
+    def cut_off(
+        self, record: Record, now: float, *, keeps_history: bool = False, restored: bytes = b""
+    ) -> Out:
+        """End another author's mirrored version, by a tombstone of ours under its name.
+
+        For `rollback --save`, `restored` names the files that replace it, as `pack_successors` does.
+        """
         key = record.key._replace(origin=self._signer.certificate.name)
         known = self._catalog.get(key)
         if self.is_busy(key) or (known is not None and not self._catalog.unlisted(known)):
             return []
         last = max(part.attrs.published_at for part in (record, self._bundle_of(record.key) or record))
         attrs = VersionAttributes(
-            expired=True, series=record.series, cutoff=last + 1, history_from=int(keeps_history)
+            expired=True,
+            series=record.series,
+            cutoff=last + 1,
+            history_from=int(keeps_history),
+            partners=restored,
         )
         stamp = LEFTOVER_STAMP if known is None else known.stamp  # It must not hide an author that returns.
         draft = draft_of(REPUBLICATION, record)
@@ -530,7 +539,9 @@ class Authorship:
         if draft.amends:
             return known.attrs == draft.attrs or bool(unlisted)
         if not draft.revive and was_rolled_back(known, draft.root):
-            return True
+            # Our last save may be the very model that we restored. Saving it again is a promotion.
+            is_restored = known.root == draft.root and not unlisted
+            return not (is_restored and self._takes_name_back(known, draft))
         if known.withdrawn or unlisted is Unlisted.EXPIRED:
             return self._stays_ended(known, draft)
         if unlisted:
@@ -539,10 +550,13 @@ class Authorship:
             return False  # The file has its old name again.
         if draft.revive and self._is_worth_repeating(known, draft):
             return False
-        if draft.is_overwritten and takes_name_back(known, self._catalog.latest(known.kind, known.name)):
+        if self._takes_name_back(known, draft):
             return False
         is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         return is_equal and known.store == self._store and self._inventory.holds(known)
+
+    def _takes_name_back(self, known: Record, draft: Draft) -> bool:
+        return draft.is_overwritten and takes_name_back(known, self._catalog.latest(known.kind, known.name))
 
     def _stays_ended(self, ended: Record, draft: Draft) -> bool:
         """Return whether a draft is only the file whose name we have ended, found again."""
@@ -553,7 +567,7 @@ class Authorship:
             return False  # The file has its old name again, and the other one is about to end.
         if draft.attrs.preexisting and self._is_detached(ended):
             return True  # It came with a new machine's image.
-        if draft.attrs.preexisting and ended.series == rolled_back_series(ended.kind, ended.name):
+        if draft.attrs.preexisting and is_ending_by_rollback(self._catalog.record_governing_history(ended)):
             return True
         is_by_mirror = ended.attrs.expired or (is_mirrored(ended) and self._catalog.cutoffs.is_cut_off(ended))
         is_back_in_mirror = is_by_mirror and draft.attrs.series == mirror_series(draft.kind, draft.name)

@@ -9,10 +9,11 @@ from ringgossip.content import folders
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.named_paths import link_text
-from ringgossip.content.order import position
+from ringgossip.content.order import is_older, position
 from ringgossip.content.pointers import taken_mark, target_of
 from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.rollback import is_rollback
 
 Files = tuple[folders.Entry, ...]
 
@@ -100,8 +101,20 @@ class DeliveredPath(NamedTuple):
     def was_taken(self, record: Record) -> bool:
         """Return whether a program took or deleted a version's content, and its name has not ended since."""
         has_ended = record.key == self.key and self.sequence <= record.attrs.since
-        marks = [self.root + self.target] if self.is_away else self.taken
+        marks = [self.root + self.target] if self.is_away else self.taken_before(record)
         return taken_mark(record) in marks and not has_ended
+
+    def taken_before(self, latest: Record) -> tuple[str, ...]:
+        """Return `taken`, without the content of `latest` if that is a rollback which has yet to arrive.
+
+        An evaluator has taken the good model, and then the bad one. It must get the good one again, once.
+        """
+        if not is_rollback(latest) or not is_older(self, latest):
+            return self.taken
+        is_signed_again = (self.root, self.saved_ns) == (latest.root.hex(), position(latest)[0] * 10**6)
+        if is_signed_again:  # as for a pin
+            return self.taken
+        return tuple(mark for mark in self.taken if mark != taken_mark(latest))
 
     def holds(self, record: Record) -> bool:
         """Return whether a version's content was, or is being, put there."""

@@ -76,7 +76,7 @@ class PointerRules:
         stand_in = first_usable(self._stand_ins(slot, chosen), delivered, is_there)
         if stand_in is None:
             return WhenMissing.LEAVE
-        is_taken = once and delivered is not None and taken_mark(stand_in) in delivered.taken
+        is_taken = once and delivered is not None and taken_mark(stand_in) in delivered.taken_before(stand_in)
         return WhenMissing.LEAVE if is_taken else stand_in
 
     def target_slots(self, folder: FolderRules, target: Target) -> set[Slot]:

@@ -52,6 +52,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.positions import Positions
+from ringgossip.protocol.catalog.rollback import rolled_back_series
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
@@ -282,7 +283,8 @@ class RetentionRules:
             return []
         is_by_mirror = bool(attrs.series) or attrs.renamed  # The command `expire` gives no series.
         if record.origin != self._name:
-            return self._authorship.cut_off(record, now, keeps_history=is_by_mirror)
+            restored = attrs.partners if attrs.series == rolled_back_series(record.kind, record.name) else b""
+            return self._authorship.cut_off(record, now, keeps_history=is_by_mirror, restored=restored)
         is_guess = is_by_mirror and not attrs.renamed
         has_history = is_by_mirror and self._allows_history(record.key, record.attrs)
         is_undoable = is_guess and self._allows_undo(record.key, record.attrs)

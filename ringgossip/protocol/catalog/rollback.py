@@ -5,6 +5,7 @@ bytes. Nodes that hold the older version complete the new one from their own dis
 author included, download it from them. To a peer of any release it is an ordinary publication.
 """
 
+from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes, series_id
 from ringgossip.protocol.core import Draft
 
@@ -74,6 +75,28 @@ def rolled_back_series(kind: str, name: str) -> int:
     the file, which is still in its folder, must not be published again.
     """
     return series_id(kind, f"\0{ROLLBACK_OF}\0{name}")
+
+
+def is_ending_by_rollback(tombstone: Record) -> bool:
+    """Return whether `rollback --save` has signed a tombstone, for its node's own file or another trainer's.
+
+    The latter is a cutoff (`content/cutoffs.py`). It needs the series of the file, and no other cutoff names
+    successors.
+    """
+    if tombstone.attrs.cutoff:
+        return tombstone.withdrawn and bool(tombstone.attrs.partners)
+    return tombstone.series == rolled_back_series(tombstone.kind, tombstone.name)
+
+
+def is_cut_off_by_rotation(catalog: Catalog, record: Record) -> bool:
+    """Return whether another node has ended a version, other than by a rollback.
+
+    That node took the author for gone, so a mirror that still has the file publishes it again. It must not
+    bring back a step that the user has rejected.
+    """
+    if not catalog.cutoffs.is_cut_off(record):
+        return False
+    return not is_ending_by_rollback(catalog.record_governing_history(record))
 
 
 def saved_root(own: Record) -> str:

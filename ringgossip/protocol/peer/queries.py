@@ -8,6 +8,7 @@ Such an alias may say more than the method's name, which relies on its owner: `t
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import partial
 from itertools import chain, starmap
 from typing import Any
 
@@ -22,6 +23,7 @@ from ringgossip.identity.renewals import Renewals
 from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.catch_up import Contacts
 from ringgossip.protocol.catalog.pointer_rules import PointerRules
+from ringgossip.protocol.catalog.rollback import is_cut_off_by_rotation
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.lateness import MissingVersions
@@ -135,7 +137,7 @@ class Queries(MemberQueries):
         self.version_state = context.ended_versions.version_state  # also of an older one that has ended alone
         self.source_state = context.ended_versions.source_state  # of an extract or a remainder
         self.is_replaced = m.choice.is_replaced
-        self.is_cut_off = m.catalog.cutoffs.is_cut_off  # ended by a rotation of checkpoints
+        self.is_cut_off = partial(is_cut_off_by_rotation, m.catalog)
         self.is_rotated_out = m.catalog.is_rotated_out  # by a mirror, or by `newest`
         self.has_ended_with_history = m.catalog.has_ended_with_history
         self.is_current_name = m.choice.is_current_name

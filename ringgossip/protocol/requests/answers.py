@@ -216,6 +216,8 @@ class RolledBack(NamedTuple):
     record: Record
     unchanged: bool
     warnings: tuple[str, ...] = ()
+    restored: tuple[Record, ...] = ()  # all versions that it has published, except of sidecars
+    checkpoint: str = ""  # the name of `record`, or of the folder above it from which a trainer resumes
 
 
 class ArrivalRequest(NamedTuple):

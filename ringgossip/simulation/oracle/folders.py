@@ -81,7 +81,10 @@ class Folder:
         path, ledger = self._path(record.key), self._ledger
         if root != record.root:
             raise self._violation("a log is not what its author wrote", record)
-        if any(_is_same(one, record) and not ledger.may_be_ended(one) for one in self._taken.get(path, ())):
+        taken = self._taken.get(path, ())
+        if "rollback_of" in record.metadata:  # It brings an earlier content once more.
+            taken = [one for one in taken if one.attrs.modified_ns == record.attrs.modified_ns]
+        if any(_is_same(one, record) and not ledger.may_be_ended(one) for one in taken):
             raise self._violation("an inbox got the same content twice", record)
         if self._lacks_target(record):
             raise self._violation("a pointer came before its target", record)

@@ -353,8 +353,13 @@ def test_skipping_worker_follows_the_rotation_and_keeps_its_last_complete_backup
 
         await trainer.stop()
         last = max(complete_backups(worker), key=lambda name: int(re.sub(r"\D", "", name)))
-        await worker.peer.rollback("models", last, 1)
-        await trio.sleep(10)
-        assert f"{last}model.bin" in tree(worker)
+        shutil.rmtree(trainer.data)
+        shutil.rmtree(trainer.work / "models")
+        trainer.settings["deliver"] = [MODELS]
+        await start(trainer)
+        await trio.sleep(30)
+        await trainer.peer.rollback("models", last, 1, save=True)
+        await trainer.peer.wait_for_all("models")
+        assert tree(trainer) == [f"{last}model.bin", f"{last}optimizer.bin"]
 
     story(tmp_path)

@@ -104,15 +104,34 @@ async def test_next_commit_brings_no_ended_step_back(start, a, b):
     assert shown(b).keys() == {"step-1", "other"}
 
 
-@pair
-async def test_steps_of_a_living_trainer_stay_and_are_named(start, a, b):
-    for step in 1, 2:
-        await commit(a, f"step-{step}")
-    [note] = await go_back(b, "step-1", 1)
-    assert note.startswith("step-2") and "run this on a" in note
-    assert shown(b) == shown(a)
+@pytest.mark.parametrize("is_living", [True, False], ids=["living", "lost"])
+@pytest.mark.parametrize("save", [commit, observe])
+def test_later_steps_of_another_trainer_end(tmp_path, save, is_living):
+    trainer = {"share": [SHARE | {"commits": save is commit}]}
 
-    await a.stop()
-    await trio.sleep(120)
-    await go_back(b, "step-1", 1)
-    assert [artifact.name for artifact in b.peer.artifacts("models")] == ["step-1"]
+    @on(a=trainer, b=trainer, c=PLAYER)
+    async def story(start, a, b, c):
+        await save(a, "step-1")
+        good = shown(c)
+        for machine, name in (a, "step-2"), (b, "step-2"), (b, "step-3"), (a, "step-3"), (b, "step-4"):
+            await save(machine, name)
+        await trio.sleep(20)
+        own = shown(b)
+        if not is_living:
+            await b.stop()
+            await trio.sleep(120)
+        [note] = await go_back(a, "step-1", 1)
+        assert "now in the history" in note and shown(c) == good
+
+        for machine in a, b:
+            await machine.stop()
+            await start(machine)
+            await save(machine, "other")
+        await trio.sleep(60)
+        assert shown(c).keys() == {"step-1", "other"} and shown(b).items() > own.items()
+
+        await a.peer.rollback("models", "step-4", 1)
+        await trio.sleep(20)
+        assert shown(c)["step-4"] == own["step-4"]
+
+    story(tmp_path)

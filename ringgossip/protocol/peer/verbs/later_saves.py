@@ -90,8 +90,10 @@ def end(m: Machines, records: list[Record], save: list[Record], deadline: float)
     """End these versions into the history, in favour of the restored `save`; return notes for the user."""
     ending = [record for record in records if _may_end(m, record)]
     staying = [record for record in records if not _may_end(m, record)]
-    pending = ending
-    while pending := [record for record in pending if m.catalog.latest(record.kind, record.name) == record]:
+    # Two trainers may each have saved `step-6`. Ending only one would uncover the other.
+    namesakes = (other for record in ending for other in m.catalog.named(record.kind, record.name))
+    pending = [record for record in namesakes if _may_end(m, record)]
+    while pending := [record for record in pending if _is_listed(m, record)]:
         if m.tasks.now >= deadline:
             raise TimedOut(f"{pending[0].name} has not ended yet: repeat the rollback")
         out = []
@@ -203,9 +205,13 @@ def _may_end(m: Machines, record: Record) -> bool:
         return False
     if record.origin == m.name:
         return True
+    # We end another trainer's version by a tombstone under the same name, which replaces our own version.
     own = m.catalog.get(record.key._replace(origin=m.name))
-    is_abandoned = is_mirrored(record) and not m.choice.is_living(record.origin, m.tasks.now)
-    return is_abandoned and (own is None or bool(m.catalog.unlisted(own)))
+    return is_mirrored(record) and (own is None or not _is_listed(m, own) or _may_end(m, own))
+
+
+def _is_listed(m: Machines, record: Record) -> bool:
+    return m.catalog.get(record.key) == record and not m.catalog.unlisted(record)
 
 
 def _tombstone_attrs(record: Record, save: list[Record]) -> VersionAttributes:

@@ -1,18 +1,20 @@
 """`rollback`: publish an older version's content, with its sidecars, shards or save, as the next version.
 
 The user names one version, the target. Other files may have to go back with it: the shards that an index
-names, its symlinks, and with `--save` the rest of its save and what `later_saves.py` adds. Each file's bundle
-is published just before that file.
+names, its symlinks and copies, whichever trainer made them, and with `--save` the rest of its save and what
+`later_saves.py` adds. Each file's bundle is published just before that file.
 """
 
 from itertools import chain
 
 from ringgossip._base.text import command_for, names_text
 from ringgossip.content.counted import has_weights
+from ringgossip.content.order import folders_above
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import GROWING, Record
 from ringgossip.content.saves import SavedFile, members_of, pack_save, writing_order
-from ringgossip.content.shards import save_of, shard_names, shards_of
+from ringgossip.content.series import numbering_of, series_of
+from ringgossip.content.shards import index_of, save_of, shard_names, shards_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_listed_sidecars, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kind_names import is_named_kind
@@ -45,27 +47,54 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         for target in targets:
             saves[target] = yield from _find_save(m, target, deadline)
 
+    named = max(targets, key=lambda record: record.size)  # The largest file stands for a folder.
     whole_save = list(dict.fromkeys(chain.from_iterable(saves.values())))
     later = later_saves.Undoing([], [], [])
     if request.save:
-        named = max(targets, key=lambda record: record.size)
         later = yield from later_saves.plan(m, named, whole_save, deadline)
         saves[named] += later.restored
-    replaced = m.catalog.latest(slot.kind, slot.name)
+    files = list(dict.fromkeys([*targets, *whole_save, *later.restored]))
+    rejected = _rejected_models(m, named, files, later.ending)
 
-    results: list[RolledBack] = []
+    restored: dict[str, Record] = {}
     warnings = later.warnings
-    for target in sorted(targets, key=lambda record: record.size):
+    # Readers get a save in one batch. Single files go the smallest first, so that the weights come last.
+    by_size = sorted(targets, key=lambda record: record.size)
+    for target in dict.fromkeys([named, *by_size]) if request.save else by_size:
+        if target.name in restored:
+            continue  # It has gone back with the save of another file of its folder.
         result = yield from _roll_back_to(m, ticket, target, saves.get(target, []), deadline, request)
-        results.append(result)
+        if target == named:
+            answer = result
+        restored |= {record.name: record for record in result.restored}
         warnings += result.warnings
-    largest = results[-1]  # The largest file stands for a folder.
-
     warnings += yield from later_saves.end(m, later.ending, whole_save, deadline)
-    if replaced is not None and replaced.root != largest.record.root:
-        target = max(targets, key=lambda record: record.size)
-        warnings += yield from _roll_back_aliases(m, ticket, replaced, target, deadline, request)
-    return largest._replace(warnings=tuple(warnings))
+    aliases, left = yield from _roll_back_aliases(m, ticket, rejected, deadline, request)
+    if left:
+        warnings.append(
+            f"readers still get the replaced content as {names_text(left)}: "
+            "roll back each name that they load"
+        )
+    folder = slot.name.removesuffix("/") + "/" if len(targets) > 1 else ""
+    return answer._replace(
+        warnings=tuple(warnings),
+        restored=(*restored.values(), *aliases),
+        checkpoint=folder or checkpoint_to_resume(named.name, [file.name for file in files]),
+    )
+
+
+def checkpoint_to_resume(name: str, restored: list[str]) -> str:
+    """Return what a trainer loads after a rollback of `name` with these files: it, or a folder above it.
+
+    It is the folder of a shard index, and of a file that went back together with others in its step or its
+    subfolder. The top folder is the empty string.
+    """
+    parent = "".join(folders_above(name)[-1:])
+    step = numbering_of(name).checkpoint
+    folder = step if step.endswith("/") else parent
+    if folder and any(other != name and other.startswith(folder) for other in restored):
+        return folder
+    return parent if index_of(name) == name else name
 
 
 def _refuse_growing_file(m: Machines, slot: Slot, sequence: int) -> None:
@@ -89,42 +118,56 @@ def _may_be_replaced(m: Machines, listed: Record) -> bool:
     return is_named_kind(listed.kind) and listed.origin == m.name and GROWING not in listed.metadata
 
 
+def _rejected_models(
+    m: Machines, named: Record, files: list[Record], ending: list[Record]
+) -> dict[Record, Record]:
+    """Return the current models that a rollback to `files` replaces or ends, each with its replacement."""
+    by_series = {series_of(file.name): file for file in files}
+    pairs = [(m.catalog.latest(file.kind, file.name), file) for file in files]
+    pairs += [(later, by_series.get(series_of(later.name), named)) for later in ending]
+    good_roots = {file.root for file in files}
+    return {
+        bad: good
+        for bad, good in pairs
+        if bad is not None and bad.root not in good_roots and (has_weights(bad) or bad.name == named.name)
+    }
+
+
 def _roll_back_aliases(
-    m: Machines, ticket: int, replaced: Record, target: Record, deadline: float, request: RollbackRequest
-) -> Task[tuple[str, ...]]:
-    """Roll back the other names that went from the weights of `target` to `replaced`; return warnings.
+    m: Machines, ticket: int, rejected: dict[Record, Record], deadline: float, request: RollbackRequest
+) -> Task[tuple[list[Record], list[str]]]:
+    """Roll back the other names of the `rejected` models; return their new versions, and the names left.
 
-    The symlink `best.pth` leads to `model.pth`, but has versions of its own, so its readers would keep the
-    bad model. A name that had other weights before is only reported: we cannot tell which version is good.
+    The symlink `best.pth` leads to `model.pth`, but has versions of its own, by any trainer, so its readers
+    would keep the bad model. A name that never had the good one is left: we cannot tell which version it
+    should get. So is a shard, which would not fit its index.
     """
+    restored: list[Record] = []
     left = []
-    for other in _overwritten_with(m, replaced):
-        slot = Slot(other.kind, other.origin, other.name)
-        candidates = yield from versions.find_near(m, slot, target, deadline)
-        earlier = next((record for record in candidates if record.root == target.root), None)
-        is_alias = other.origin == replaced.origin and has_weights(other)
-        if earlier is None or not is_alias:
-            left.append(other.name)
-            continue
-        try:
-            yield from _roll_back_to(m, ticket, earlier, [], deadline, request)
-        except OperationFailed:
-            left.append(other.name)
-    if not left:
-        return ()
-    return (
-        f"readers still get the replaced content as {names_text(left)}: roll back each name that they load",
-    )
+    for bad, good in rejected.items():
+        for alias in _aliases_of(m, bad):
+            slot = Slot(alias.kind, ANY_AUTHOR, alias.name)
+            candidates = yield from versions.find_near(m, slot, good, deadline)
+            earlier = next((record for record in candidates if record.root == good.root), None)
+            if earlier is None or not has_weights(alias) or index_of(alias.name) is not None:
+                left.append(alias.name)
+                continue
+            try:
+                result = yield from _roll_back_to(m, ticket, earlier, [], deadline, request)
+            except OperationFailed:
+                left.append(alias.name)
+            else:
+                restored += result.restored
+    return restored, list(dict.fromkeys(left))
 
 
-def _overwritten_with(m: Machines, replaced: Record) -> list[Record]:
-    """Return the current versions with this content, except of names that never had another."""
+def _aliases_of(m: Machines, rejected: Record) -> list[Record]:
+    """Return the current versions of other names with this content, except copies like `model-5.pth`."""
     found = []
-    for other in m.catalog.with_root(replaced.kind, replaced.root):
-        is_current = other == m.catalog.latest(other.kind, other.name)
-        first_valid_sequence = other.attrs.since + 1  # Earlier versions were withdrawn, or have expired.
-        has_older_version = other.sequence > first_valid_sequence
-        if is_current and has_older_version:
+    for other in m.catalog.with_root(rejected.kind, rejected.root):
+        is_current = other == m.catalog.latest(other.kind, other.name) and other.name != rejected.name
+        may_be_link = has_weights(other) and not numbering_of(other.name).step
+        if is_current and (other.is_overwritten or may_be_link):
             found.append(other)
     return sorted(found, key=lambda record: record.name)
 
@@ -212,7 +255,8 @@ def _roll_back_to(
             saved_at=saved_at,
         )
     answer = answers[target]
-    return RolledBack(answer.record, answer.unchanged, warnings)
+    restored = tuple(published.record for published in answers.values() if not published.unchanged)
+    return RolledBack(answer.record, answer.unchanged, warnings, restored)
 
 
 def _refuse_dangling_pointer(m: Machines, target: Record) -> None:

@@ -29,6 +29,7 @@ from ringgossip.content.saves import WholeSaves, partners_of
 from ringgossip.content.series import possible_series
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kind_names import is_named_kind
+from ringgossip.protocol.catalog.rollback import is_ending_by_rollback
 from ringgossip.protocol.context import Context
 
 
@@ -75,6 +76,8 @@ class LastCheckpoints:
         tombstone belongs to no save, and uses `attrs.partners` for the successors of the deleted file
         instead. Those are tried first, but any later checkpoint of the series will do too.
         """
+        if is_ending_by_rollback(ending := self._catalog.record_governing_history(newest)):
+            newest = ending  # It may be another node's, and names an earlier checkpoint.
         names_successors = newest.withdrawn and newest.attrs.partners
         if names_successors:
             replacements = self._replacements(record, newest)
