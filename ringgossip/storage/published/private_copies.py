@@ -10,6 +10,9 @@
 
 A copy is read in preference to its source, and takes over the version when that is gone. Making one may
 fail: slow receivers then get a later version instead.
+
+Copies are made once their version is signed, so that they delay no reader. But signing 200 shards takes
+seconds, in which the next save may overwrite them. So a small overwritten file is copied when it is read.
 """
 
 import contextlib
@@ -18,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 from pathlib import Path
+from threading import Lock
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
@@ -39,6 +43,7 @@ UNREAD_SECONDS: Final = 600.0
 _PRECAUTION_SECONDS: Final = 86400.0
 _NEW_FOR: Final = 3_600_000  # milliseconds. A folder of older checkpoints is not being rotated quickly.
 _MAX_QUEUED: Final = 4096
+_MAX_EARLY_BYTES: Final = 16 << 20  # Copying a larger file before it is signed would delay its readers.
 
 
 class _Reason(Enum):
@@ -57,11 +62,47 @@ class PrivateCopies:
         self._space = space
         self._temporary_path = temporary_path
         self._queue: deque[tuple[Record, _Reason]] = deque(maxlen=_MAX_QUEUED)
+        self._unpublished: dict[Path, bytes] = {}  # the roots for `is_overwritten`
+        self._lock = Lock()
         self._committed: dict[Path, int] = {}  # the inodes of the user's files
         self._optional: dict[StoredFile, tuple[StoredFile, _Reason]] = {}  # those that go, with their sources
 
-    def published(self, record: Record, source: StoredFile, *, is_overwritten: bool, is_first: bool) -> None:
-        """Queue a version of ours, if it needs a copy."""
+    def is_overwritten(self, source: StoredFile, *, has_changed_in_place: bool) -> bool:
+        """Return whether a content that was just read has overwritten another in place.
+
+        A save is read again if one of its files was still being written. The others have not changed since
+        the first attempt, so remember them until they are published.
+        """
+        with self._lock:
+            if has_changed_in_place:
+                put_newest(self._unpublished, source.path, source.root, _MAX_QUEUED)
+            return self._unpublished.get(source.path) == source.root
+
+    def copy_early(self, source: StoredFile) -> StoredFile | None:
+        """Copy a small overwritten file that is not signed yet; None if that is not possible. Blocks.
+
+        The caller passes the copy to `published`, or deletes its file.
+        """
+        is_small_file = source.listing is None and source.size <= _MAX_EARLY_BYTES
+        if source.kind is not StoredFileKind.USER or not is_small_file or not self._space.is_plenty():
+            return None
+        return self._copy(source, outlasts_restart=True)
+
+    def published(
+        self,
+        record: Record,
+        source: StoredFile,
+        *,
+        is_overwritten: bool,
+        is_first: bool,
+        early_copy: StoredFile | None = None,
+    ) -> None:
+        """Register the result of `copy_early` for a version of ours, or else queue it if it needs a copy."""
+        with self._lock:
+            self._unpublished.pop(source.path, None)
+        if early_copy is not None:
+            self._register(record, early_copy)
+            return
         # A slow reader can use the weights only with the small files of their save, such as `step.json`.
         is_worth_copying = may_have_weights(record) or bool(record.attrs.partners)
         may_be_saved_again = is_first and is_worth_copying and not numbering_of(record.name).step
@@ -159,6 +200,18 @@ class PrivateCopies:
         self, record: Record, source: StoredFile, *, outlasts_restart: bool = False
     ) -> StoredFile | None:
         """Copy a source and register the copy, unless the source changes meanwhile."""
+        copy = self._copy(source, outlasts_restart=outlasts_restart)
+        return copy if copy is not None and self._register(record, copy) else None
+
+    def _register(self, record: Record, copy: StoredFile) -> bool:
+        """Add a copy to its version, or delete it if that is gone; return whether it was added."""
+        if self._holdings.table.add_copy(record, copy):
+            return True
+        with contextlib.suppress(OSError):
+            remove_all(copy.path)
+        return False
+
+    def _copy(self, source: StoredFile, *, outlasts_restart: bool) -> StoredFile | None:
         temporary = self._temporary_path()
         if outlasts_restart:
             temporary = temporary.with_stem(f"{source.root.hex()}-{temporary.stem}")
@@ -170,9 +223,7 @@ class PrivateCopies:
                 path = temporary.with_suffix(".copy")  # The suffix marks the copy as complete.
                 signature = self._copy_file(source, temporary, path)
             if signature is not None:
-                copy = _stored_copy(source, path, signature)
-                if self._holdings.table.add_copy(record, copy):
-                    return copy
+                return _stored_copy(source, path, signature)
         with contextlib.suppress(OSError):
             remove_all(temporary)
             remove_all(path)

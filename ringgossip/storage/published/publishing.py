@@ -123,7 +123,11 @@ class Publishing:
                 taken = self._files.read_log(rules, path, inside)
             else:
                 taken = self._files.read(rules, readable, progress, inside, reading)
-            displaced = self._unsigned.retain(kind, name, str(path), taken)
+            copies = self.private_copies
+            is_overwritten = copies.is_overwritten(taken.stored, has_changed_in_place=taken.overwritten)
+            taken = taken._replace(overwritten=is_overwritten)
+            early_copy = copies.copy_early(taken.stored) if is_overwritten else None
+            displaced = self._unsigned.retain(kind, name, str(path), taken, early_copy)
         except OSError as problem:
             raise store_error(problem, f"{path} cannot be prepared") from None
         finally:
@@ -259,8 +263,9 @@ class Publishing:
         is_first = not self._holdings.table.versions(record.key)
         self._holdings.table.link(record, stored)
         if waiting is not None:
+            early_copy, waiting.early_copy = waiting.early_copy, None
             self.private_copies.published(
-                record, stored, is_overwritten=waiting.overwritten, is_first=is_first
+                record, stored, is_overwritten=waiting.overwritten, is_first=is_first, early_copy=early_copy
             )
         self._live.settled(stored)
         self._unsigned.persisted(record)

@@ -44,6 +44,7 @@ class UnsignedContent:
     # The user's program saved this version in place, over the previous one. Its next save will probably
     # destroy this version too, so `private_copies.py` copies it once it is published.
     overwritten: bool = False
+    early_copy: StoredFile | None = None  # That copy, if it was made at once. No version has it yet.
     # A few of a database's games (rows), stored in the index with the version. The next snapshot is compared
     # with them, to detect that the database was recreated (`snapshots/samples.py`).
     sample: bytes = b""
@@ -139,12 +140,15 @@ class Unsigned:
 
     # --- until it is signed -----------------------------------------------------------------------
 
-    def retain(self, kind: str, name: str, source: str, taken: SourceRead) -> StoredFile | None:
-        """Reserve a source's content until it is signed.
+    def retain(
+        self, kind: str, name: str, source: str, taken: SourceRead, early_copy: StoredFile | None = None
+    ) -> StoredFile | None:
+        """Reserve a source's content, and any private copy of it, until it is signed.
 
         Return the file of an earlier entry with the same name and content, which the caller must `release`.
         """
         waiting = UnsignedContent(taken.stored, source, overwritten=taken.overwritten, sample=taken.sample)
+        waiting.early_copy = early_copy
         with self._lock:
             names = self._waiting.setdefault(taken.stored.root, {})
             earlier = names.get((kind, name))
@@ -153,7 +157,10 @@ class Unsigned:
                 return None
             waiting.users += earlier.users
             waiting.overwritten |= earlier.overwritten
-            return earlier.stored
+            waiting.early_copy = earlier.early_copy or early_copy
+        if early_copy is not None and early_copy is not waiting.early_copy:
+            clear(early_copy.path)
+        return earlier.stored
 
     def waiting_for(self, record: Record | Prepared) -> UnsignedContent | None:
         """Return the prepared source that a record was signed for."""
@@ -187,6 +194,8 @@ class Unsigned:
             if waiting.users:
                 return
             self._forget(prepared)
+        if waiting.early_copy is not None:
+            clear(waiting.early_copy.path)
         self.release(waiting.stored)
 
     def _find(self, record: Record | Prepared) -> UnsignedContent | None:

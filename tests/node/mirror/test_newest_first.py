@@ -349,10 +349,11 @@ def test_skipping_worker_follows_the_rotation_and_keeps_its_last_complete_backup
             assert len(pulls) <= 1
             assert complete_backups(worker) or not backups
             backups |= complete_backups(worker)
-        assert len(backups) >= 2 and len(complete_backups(worker)) <= 2
+        assert len(backups) >= 2
 
         await trainer.stop()
-        last = max(complete_backups(worker), key=lambda name: int(re.sub(r"\D", "", name)))
+        await trio.sleep(700)  # The worker may have pledged an older backup to the trainer.
+        [last] = complete_backups(worker)
         shutil.rmtree(trainer.data)
         shutil.rmtree(trainer.work / "models")
         trainer.settings["deliver"] = [MODELS]

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import write
-from tests.helpers.stores import MIB, content, publish, read_all
+from tests.helpers.stores import MIB, content, publish, read_all, record_of
 
 
 @pytest.fixture(autouse=True)
@@ -34,6 +35,25 @@ def test_copy_is_kept_although_the_previous_version_was_already_lost(tmp_path: P
         store.keep_copies()
         path.write_bytes(content(2 * MIB, seed=3))
         assert read_all(store, second) == content(2 * MIB, seed=2)
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_small_file_outlasts_a_save_between_its_reading_and_its_record(tmp_path: Path, attempts: int) -> None:
+    path = tmp_path / "shard.pth"
+    with Store.open(tmp_path / "data") as store:
+        path.write_bytes(content(MIB, seed=1))
+        publish(store, path, sequence=1)
+        path.write_bytes(content(MIB, seed=2))
+        for _ in range(attempts - 1):  # Another file of its save was still being written.
+            store.discard(store.prepare("models", path, path.name))
+            assert not list((store.data / "published").iterdir())
+        read = store.prepare("models", path, path.name)
+        path.write_bytes(content(MIB, seed=3))
+        fields = {"size": read.size, "root": read.root, "store": store.restored.store}
+        second = record_of(Manifest(0, read.chunk_size, b""), path.name, 2, **fields)
+        store.persist(second)
+        store.keep_copies()
+        assert read_all(store, second) == content(MIB, seed=2)
 
 
 @pytest.mark.parametrize(("changed", "copies"), [("weights.bin", 1), ("log.txt", 0)])
