@@ -1,12 +1,17 @@
 """A reader on a slow link gets the newest checkpoint of each series next, and shows it whole."""
 
+import json
 import os
 import re
 import shutil
+from unittest import mock
 
 import pytest
 import trio
 
+from ringgossip.events import ArtifactCompleted
+from ringgossip.protocol.download import slots
+from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.scenarios import MIRROR, MODELS, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -254,3 +259,108 @@ async def test_slow_worker_gets_whole_saves_of_more_overwritten_shards_than_slot
         assert len(steps) <= 1
         seen |= steps
     assert len(seen) >= 2
+
+
+def tensors(size: int, step: int) -> bytes:
+    head = json.dumps({"w": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
+    return len(head).to_bytes(8, "little") + head + os.urandom(size - 4) + b"%4d" % step
+
+
+def save_shards(machine, count: int, size: int, step: int) -> list[str]:
+    shards = [f"model-{number + 1:05}-of-{count:05}.safetensors" for number in range(count)]
+    (top := machine.work / "models").mkdir(exist_ok=True)
+    (top / "config.json").write_text("{}")
+    for shard in shards:
+        (top / shard).write_bytes(tensors(size, step))
+    weight_map = {f"w{number}": shard for number, shard in enumerate(shards)}
+    (top / "model.safetensors.index.json").write_text(json.dumps({"weight_map": weight_map}))
+    (top / "step.json").write_text(json.dumps({"step": step}))
+    for file in top.glob("[!.]*"):
+        virtual_time.touch(file)
+    return shards
+
+
+def steps_in(machine, shards: list[str]) -> set[int]:
+    files = (machine.work / "models" / shard for shard in shards)
+    return {int(file.read_bytes()[-4:]) for file in files if file.exists()}
+
+
+@on(trainer=MIRROR, worker=SLOW)
+async def test_changing_step_file_makes_a_slow_worker_discard_no_model(start, trainer, worker):
+    events, shown = [], set()
+    worker.peer._engine.events.subscribe(events.append)
+    for step in range(1, 16):
+        shards = save_shards(trainer, 4, SIZE // 4, step)
+        for _ in range(SAVE_SECONDS + 1):
+            await trio.sleep(1)
+            shown |= steps_in(worker, shards)
+    completed = [event for event in events if isinstance(event, ArtifactCompleted)]
+    downloads = min(sum(event.artifact.endswith(shard) for event in completed) for shard in shards)
+    assert len(shown) == downloads >= 4 and 1 in shown
+
+
+@on(trainer=MIRROR, worker={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 100_000}})
+async def test_slow_worker_gets_whole_saves_of_more_shards_than_may_start_at_once(start, trainer, worker):
+    shown = set()
+    with mock.patch.object(slots, "_MAX_SHARING", 4):
+        for step in range(1, 8):
+            shards = save_shards(trainer, 30, 70_000, step)
+            await trio.sleep(SAVE_SECONDS)  # The link takes 21 s for a save.
+            assert len(steps_in(worker, shards)) <= 1
+            shown |= steps_in(worker, shards)
+    assert len(shown) >= 2 and 1 in shown
+
+
+SKIPPING = {"deliver": [MODELS | {"exclude": ["optimizer.bin"]}]}
+
+
+@pytest.mark.parametrize(
+    ("folder", "commits"),
+    [("checkpoint-{}", False), ("step-{}", False), ("step-{}", True)],
+    ids=["whole folders", "single files", "commits"],
+)
+def test_skipping_worker_follows_the_rotation_and_keeps_its_last_complete_backup(tmp_path, folder, commits):
+    size = 2**20
+    needed = 3 * size if folder == "checkpoint-{}" else size  # with the listing, and a chunk at the border
+    # The weights take the link for half the time, so the backup of an optimizer takes four saves.
+    worker = SKIPPING | {
+        "bandwidth": {"receive_bytes_per_second": needed // SAVE_SECONDS},
+        "disk": {"history_bytes": 0},
+    }
+
+    def complete_backups(machine) -> set[str]:
+        inventory = machine.peer._engine.core.machines.inventory
+        names = {record.name for record in inventory.whole_versions()}
+        with_optimizer = (name.removesuffix("optimizer.bin") for name in names if "model" not in name)
+        return {step for step in with_optimizer if step in names or f"{step}model.bin" in names}
+
+    @on(trainer={"share": [MODELS | {"mirror": True, "commits": commits}]}, worker=worker)
+    async def story(start, trainer, worker):
+        backups = set()
+        for step in range(1, 13):
+            write(trainer, f"{folder.format(step)}/model.bin", size - 1)
+            write(trainer, f"{folder.format(step)}/optimizer.bin", 4 * needed)
+            delete_step(trainer, [folder], step - 2)
+            if commits:
+                await trainer.peer.commit(trainer.work / "models")
+            await trio.sleep(2 * SAVE_SECONDS)
+            pulls = worker.peer._engine.core.query.pulls()
+            assert whole_steps(worker, [f"{folder}/model.bin"]) == [step - 1, step][step == 1 :]
+            assert len(pulls) <= 1
+            assert complete_backups(worker) or not backups
+            backups |= complete_backups(worker)
+        assert len(backups) >= 2
+
+        await trainer.stop()
+        await trio.sleep(700)  # The worker may have pledged an older backup to the trainer.
+        [last] = complete_backups(worker)
+        shutil.rmtree(trainer.data)
+        shutil.rmtree(trainer.work / "models")
+        trainer.settings["deliver"] = [MODELS]
+        await start(trainer)
+        await trio.sleep(30)
+        await trainer.peer.rollback("models", last, 1, save=True)
+        await trainer.peer.wait_for_all("models")
+        assert tree(trainer) == [f"{last}model.bin", f"{last}optimizer.bin"]
+
+    story(tmp_path)
