@@ -139,7 +139,7 @@ class Verbs:
         """Wait until `deliver:` has placed another whole checkpoint of the model than `after`; return it.
 
         Pass the `path` of the last result as `after`, or nothing for the newest checkpoint. `name` chooses
-        a model, such as "actor". Later saves do not change what is at `path`. The result also has the
+        a model, such as "actor". The next step does not change what is at `path`. The result also has the
         checkpoint's `identity` and `step`; its other fields describe the main file.
 
         Raises `TimedOut`. Raises `UsageError` without a rule, or if a first call needs a `name`.

@@ -10,7 +10,7 @@ import click
 from ringgossip.cli.artifacts import timeout_option
 from ringgossip.cli.options import KINDS_HELP, NoDataFolder, data_option, json_option, local_client
 from ringgossip.cli.output import emit, note, print_paths
-from ringgossip.errors import PeerGone, UsageError
+from ringgossip.errors import PeerGone, RinggossipError, UsageError
 from ringgossip.kind_names import is_named_kind
 
 if TYPE_CHECKING:
@@ -75,8 +75,8 @@ def wait_command(
     only holder has been away for `repair_after_seconds`, or --set-aside has given it up. That flag also hides
     this machine's part of a step that lacks another machine's.
 
-    With --after, wait until a newer checkpoint of the same model is delivered, and print its path. Later
-    saves do not change what is there. Give what the last call printed, or "" for the newest checkpoint. NAME
+    With --after, wait until a newer checkpoint of the same model is delivered, and print its path. Give what
+    the last call printed, or "" for the newest checkpoint. If the command fails, it prints that again. NAME
     chooses a model, such as `actor`. --json adds the checkpoint's step and identity.
 
     With --items, wait until N items are in this node's inbox, and print their paths, the oldest first. Delete
@@ -101,13 +101,7 @@ def wait_command(
     if after is not None:
         if everything or any(one is not None for one in which.values()):
             raise UsageError("--after takes no --all, origin or version")
-        last = after and str(Path(after).absolute())
-        newest = _ask_peer(
-            data,
-            timeout,
-            lambda peer, left: peer.wait_for_checkpoint(kind, name or "", after=last, timeout=left),
-        )
-        emit({"artifact": newest.as_dict()}, as_json, lambda: newest.path, is_file=True)
+        _wait_for_checkpoint(kind, name or "", after, timeout, data, as_json)
         return
     if everything or name is None:
         if not (everything and delivered) or any(one is not None for one in (name, *which.values())):
@@ -132,6 +126,22 @@ def wait_command(
     if artifact.warning:
         note(f"warning: {artifact.warning}")
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
+
+
+def _wait_for_checkpoint(
+    kind: str, name: str, after: str, timeout: float, data: Path | None, as_json: bool
+) -> None:
+    last = after and str(Path(after).absolute())
+    try:
+        newest = _ask_peer(
+            data, timeout, lambda peer, left: peer.wait_for_checkpoint(kind, name, after=last, timeout=left)
+        )
+    except RinggossipError:
+        # `last=$(ringgossip wait ...)` would become empty, and the next call could choose another model.
+        if after and not as_json:
+            print_paths([after])
+        raise
+    emit({"artifact": newest.as_dict()}, as_json, lambda: newest.path, is_file=True)
 
 
 def _wait_for_items(kind: str, count: int, timeout: float, data: Path | None, as_json: bool) -> None:

@@ -43,6 +43,7 @@ _TRAINING_STATE: Final = re.compile(
     re.IGNORECASE,
 )
 _SHARD_OF: Final = re.compile(r"-\d{5}-of-(\d{5,6})")  # The padding tells it from `epoch-3-of-10.pt`.
+_COUNTER: Final = re.compile(r"\d{1,9}")  # CleanRL ends the folder of a run with the Unix time.
 _RANK: Final = re.compile(r"(?<![a-z])((?:rank|shard|part)[-_=]?)\d+", re.IGNORECASE)
 _NUMBER_IN_WORD: Final = re.compile(r"[a-z]\d+(\.\w+)*(/|$)", re.IGNORECASE)
 _VERSION_NUMBER: Final = re.compile(r"(?<![a-z])v\d+(\.\w+)*(/|$)", re.IGNORECASE)
@@ -123,7 +124,7 @@ def locate(name: str, is_listed: Callable[[str], bool] = lambda _: False) -> Loc
 def _counted_folder(name: str) -> str:
     """Return the `sync_2/` that directly holds a file, whose own name has no step; else ""."""
     numbering = numbering_of(name)
-    is_counted = bool(numbering.step) and all(map(str.isdigit, numbering.step))
+    is_counted = bool(numbering.step) and all(map(_COUNTER.fullmatch, numbering.step))
     return numbering.checkpoint if is_counted and numbering.checkpoint == f"{dirname(name)}/" else ""
 
 
@@ -235,4 +236,5 @@ def _is_named(component: str, chosen: str) -> bool:
     if _SUFFIXES.fullmatch(rest):
         return True
     # `run-2` and `actor_ref` are other models than `run` and `actor`.
-    return rest[0] in "-_=" and bool(numbering_of(component).step) and not own_words(rest)
+    is_of_a_run = bool(numbering_of(component).step) or "final" in rest
+    return rest[0] in "-_=" and is_of_a_run and not own_words(rest)

@@ -37,6 +37,11 @@ def test_wait_goes_on_while_the_peer_starts_and_restarts(monkeypatch, capsys):
     assert 100 > timeouts[0] > timeouts[1]
 
 
+def test_failed_wait_prints_the_last_path_again(tmp_path, capsys):
+    assert main(["wait", "models", "--after", "out/policy", "--timeout", "0", "--data", str(tmp_path)]) == 1
+    assert capsys.readouterr().out == "out/policy\n"
+
+
 @pytest.mark.parametrize("what", ["net.pt", "--after=", "--items=1", "--all --delivered"])
 def test_wait_without_a_peer_fails_at_its_timeout_and_says_how_to_start_one(what, tmp_path, capsys):
     assert main(["wait", "models", *what.split(), "--timeout", "1", "--data", str(tmp_path)]) == 1

@@ -144,7 +144,8 @@ class FolderModels:
                 essential.append(file._replace(is_essential=True))
             elif is_settled and _is_worth_having(candidate, file, is_of_this_save):
                 extra.append(file)
-        if not essential or self._lacks_shards(candidate, essential):
+        has_weights = not all(is_configuration(file.path) for file in essential)
+        if not has_weights or self._lacks_shards(candidate, essential):
             return None
         return essential + extra[:_MAX_EXTRA_FILES]
 

@@ -97,8 +97,8 @@ class Models:
 
         Raises `UsageError` if the worker has to name one.
         """
-        if last is not None and self._with_files(last):
-            return last
+        if last is not None and (steps := self._with_files(last)):
+            return self._series_of(steps[0])
         obtainable = [
             candidate
             for candidate in self._all
@@ -106,19 +106,26 @@ class Models:
         ]
         if not obtainable:
             return None
-        newest = obtainable[0]
-        beside = [other for other in obtainable if _parent(other) == _parent(newest)]
-        if _is_selection(newest):
-            newest = next((other for other in beside if not _is_selection(other)), newest)
+        beside = (other for other in obtainable if _parent(other) == _parent(obtainable[0]))
+        newest = min(beside, key=_unlikeliness)
         if not newest.is_numbered:
-            # The run may be resumed, and its next steps are then newer than its final model.
-            finished = {other.series for other in obtainable if _is_final_of(newest, other)}
-            return finished.pop() if len(finished) == 1 else newest.series
+            return self._series_of(newest)
         rivals = [other.series for other in self._newest_of_each() if self._is_saved_in_turn(newest, other)]
         if rivals:
             names = names_text(sorted([newest.series, *rivals]))
             raise UsageError(f"several models are being saved: {names}; give the one to follow as NAME")
         return newest.series
+
+    def _series_of(self, model: Candidate) -> str:
+        """Return a model's series, or that of the steps whose first or final model it is.
+
+        A trainer saves its initial policy into `out/`, and then `out/checkpoint-1/`. Or it resumes a run that
+        had ended with `final/`.
+        """
+        if model.is_numbered:
+            return model.series
+        runs = [steps.series for steps in self._newest_of_each() if _is_final_of(model, steps)]
+        return runs[0] if len(runs) == 1 else model.series
 
     def checkpoints_of(self, series: str) -> list[Candidate]:
         """Return the checkpoints of a series that have files, and its final model, the newest first."""
@@ -198,9 +205,14 @@ def _is_next_step(candidate: Candidate, original: Candidate) -> bool:
     return is_same_series and (candidate.location.step or 0) >= (original.location.step or 0)
 
 
-def _is_selection(candidate: Candidate) -> bool:
-    """Return whether a model only repeats some steps, so that a worker which follows it would stall."""
-    return "best" in own_words(candidate.series) or IS_SYMLINK in candidate.main.metadata
+def _unlikeliness(candidate: Candidate) -> int:
+    """Rank the models of one folder for a worker that has named none. It takes the newest of the lowest."""
+    if is_training_state(candidate.main.name):
+        return 3
+    if candidate.main.name.endswith((".npz", ".npy")):
+        return 2  # Beside other weights, that is data, such as the `evaluations.npz` of stable-baselines3.
+    # These repeat only some steps, so a worker that follows one would stall.
+    return int("best" in own_words(candidate.series) or IS_SYMLINK in candidate.main.metadata)
 
 
 def _is_final_of(model: Candidate, step: Candidate) -> bool:

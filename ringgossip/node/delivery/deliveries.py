@@ -393,4 +393,5 @@ class Deliveries:
 
 
 def _no_rule(what: str) -> UsageError:
-    return UsageError(f"no rule of `deliver:` matches {what}: add one, or wait without it")
+    remedy = "add one, as with `--deliver KIND=DIR`, or wait for a name without --delivered"
+    return UsageError(f"no rule of `deliver:` matches {what}: {remedy}")

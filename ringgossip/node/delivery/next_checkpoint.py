@@ -194,7 +194,7 @@ class NextCheckpoints:
         series = self._series(models, last)
         checkpoints = [] if series is None else models.checkpoints_of(series)
         if not checkpoints:
-            why = f"none is published that matches {chosen}" if chosen else "none is published that it takes"
+            why = f"no file of weights matches {chosen}" if chosen else "none is published that it takes"
         elif view.files_of(checkpoints[0]) is None:
             why = "a newer one has not been delivered whole; see `ringgossip status`"
         else:
@@ -204,7 +204,7 @@ class NextCheckpoints:
         others = [other or "." for other in all_series if other not in own]
         if others:
             why += f"; to follow another model, give one of these as NAME: {names_text(others)}"
-        of_series = "" if series is None else f" of {series or '.'}"
+        of_series = f" of {series}" if series else ""
         return (
             f"at the timeout, {folder.folder} has no {'other ' * bool(last.path)}checkpoint{of_series}: {why}"
         )

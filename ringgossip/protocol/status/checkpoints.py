@@ -7,6 +7,7 @@ The index has models, and the mirrored files of other kinds. It leaves out what 
 text, markers and pointers. `content/counted.py` says which files are one checkpoint.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
@@ -41,7 +42,7 @@ from ringgossip.protocol.context import Context
 _MAX_CHECKPOINTS: Final = 1000  # of a kind
 _MAX_FILES: Final = 4096  # in those, and in a walk through one save
 _OLD_MILLISECONDS: Final = 600_000
-_RARE_WEIGHTS: Final = (".checkpoint", ".msgpack", ".npy", ".pb", ".joblib", ".params", ".pdparams", ".eqx")
+_RARE_WEIGHTS: Final = re.compile(r"\.(\w*(model|weights|params|checkpoint)|msgpack|npy|pb|joblib|eqx)$")
 _NOT_A_POLICY: Final = frozenset({"critic", "value", "reward", "ref"})
 
 
@@ -100,7 +101,7 @@ def may_be_loaded(name: str, size: int) -> bool:
     """Return whether a file among `models` may hold weights."""
     if not size or is_text(name) or is_configuration(name):
         return False
-    return size > MAX_COMPANION_BYTES or has_checkpoint_suffix(name) or name.endswith(_RARE_WEIGHTS)
+    return size > MAX_COMPANION_BYTES or has_checkpoint_suffix(name) or bool(_RARE_WEIGHTS.search(name))
 
 
 def _may_be_loaded(record: Record) -> bool:

@@ -46,6 +46,8 @@ def first(saves, deleted=None):
         ("step-1.pt step-2.pt final.pt=step-1.pt", "step-2.pt"),
         ("run/step-1/model.pt run/model.safetensors", "run/model.safetensors"),
         ("step-1.pt best.pt", "step-1.pt"),
+        ("rl_model_1_steps.zip evaluations.npz", "rl_model_1_steps.zip"),
+        ("best_model.zip evaluations.npz", "best_model.zip"),
         ("model.pt optimizer.pt", "model.pt"),
         ("net1.pt net2.pt net3.pt", "net3.pt"),
     ],
@@ -81,6 +83,11 @@ def test_first_call_fails_for_series_that_are_saved_in_turn(saves, deleted):
 def test_only_a_final_model_follows_a_series(later, is_taken):
     newest = models(f"actor-1.pt {later}").checkpoints_of("actor-*.pt")[0]
     assert (newest.location.path == later) == is_taken
+
+
+def test_worker_goes_from_the_initial_policy_to_its_steps():
+    found = models("out/model.safetensors out/checkpoint-1/model.safetensors")
+    assert found.series_to_follow("out", lambda _: False) == "out/checkpoint-*"
 
 
 def test_numbers_inside_words_make_a_series_from_the_third_name():

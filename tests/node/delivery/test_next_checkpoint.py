@@ -239,6 +239,17 @@ async def test_name_chooses_a_model_inside_a_step(run: Run):
 
 
 @on_peers()
+async def test_link_to_a_first_save_without_weights_is_no_checkpoint(run: Run):
+    await put(run.folder, {"step-1/config.json": b"{}"})
+    (run.folder / "latest").symlink_to("step-1")
+    await trio.sleep(20)
+    worker = Worker(run.b)
+    await worker.gets_nothing(match="no checkpoint")
+    await put(run.folder, {"step-1/ppo.cleanrl_model": b"\0weights"})
+    assert await worker.next() == "step-1"
+
+
+@on_peers()
 async def test_rest_of_a_pruned_step_is_no_new_checkpoint(run: Run):
     worker = Worker(run.b)
     for step in 1, 2:
