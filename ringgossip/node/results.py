@@ -391,7 +391,11 @@ def folders_to_json(config: PeerConfig) -> list[dict[str, str]]:
 def kept_to_json(core: "PeerCore") -> dict[str, Any]:
     """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
     undo = WhyKept("`rollback` can bring it back, for a week or until room is short")
-    undo_copies = [(record, undo) for record in core.query.undo_copies() if not is_bundle(record)]
+    thin = WhyKept(
+        "the history keeps it for a week, but `rollback` needs its skipped files from another node"
+    )
+    copies = (record for record in core.query.undo_copies() if not is_bundle(record))
+    undo_copies = [(record, thin if core.query.gaps_of(record) else undo) for record in copies]
     kept = sorted([*core.query.kept_predecessors(), *undo_copies], key=lambda row: -row[0].size)
     return {
         "count": len(kept),

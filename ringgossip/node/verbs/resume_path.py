@@ -62,7 +62,7 @@ def _files_of(engine: Engine, answer: RolledBack) -> list[Record]:
             belongs = record.name.startswith(answer.checkpoint)
         else:
             is_companion = "/" not in record.name and may_be_companion(record)
-            belongs = is_companion or index_of(record.name) == answer.record.name
+            belongs = is_companion or index_of(record.name) == index_of(answer.record.name)
         if belongs:
             files.append(record)
     return files

@@ -263,6 +263,13 @@ class Delivery:
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)._replace(files=order.published_files)
             has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
+            # We have rolled our own save back, and another trainer has saved a later model since.
+            is_from_elsewhere = self._record.origin != order.published.origin
+            is_rejected = is_from_elsewhere and self._ownership.is_rolled_back(
+                self._path, users, order.published
+            )
+            if is_rejected:
+                return PathContent(users, is_superseded=True)
             if has_published and not self._has_other_share():
                 is_saved_again = self._ownership.was_replaced(self._path, order.published)
                 if is_saved_again and self._ownership.rest_seconds(self._path, users) < order.grace:

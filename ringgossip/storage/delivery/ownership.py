@@ -259,11 +259,11 @@ class Ownership:
         still_there = (version for version in known if not self.was_replaced(path, version))
         if any(self.has(path, signature, Content.of(version)) for version in still_there):
             return order.settle
-        if order.published is not None and self._is_rolled_back(path, signature, order.published):
+        if order.published is not None and self.is_rolled_back(path, signature, order.published):
             return order.settle  # No scan is going to publish it again.
         return order.settle + order.grace
 
-    def _is_rolled_back(self, path: str, signature: Signature, ours: Record) -> bool:
+    def is_rolled_back(self, path: str, signature: Signature, ours: Record) -> bool:
         """Return whether a user's file is the save that our newest version has rolled back."""
         if not is_rollback(ours):
             return False

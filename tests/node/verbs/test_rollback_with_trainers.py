@@ -11,7 +11,7 @@ from ringgossip.cli.history import _rollback_text
 from ringgossip.protocol.peer.verbs.rollback import checkpoint_to_resume
 from ringgossip.results import Receipt
 from tests.helpers.mirrors.committing import PLAYER, commit, delete, pair, shown, write
-from tests.helpers.virtual.scenarios import MODELS, on
+from tests.helpers.virtual.scenarios import MIRROR, MODELS, on
 
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
 TRAINER = {"share": [MODELS], "deliver": [MODELS | {"replace": True}]}
@@ -31,6 +31,16 @@ async def promote(trainer, content, name="model.pth", *, link=""):
 
 def loaded(machine, name="model.pth"):
     return (machine.work / "models" / name).read_bytes()
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_trainer_that_rolls_its_own_model_back_gets_the_next_of_another(start, a, b):
+    await promote(a, GOOD)
+    await promote(b, BAD)
+    await b.peer.rollback("models", "model.pth", 1, origin="a")
+    await trio.sleep(30)
+    await promote(a, WORSE)
+    assert loaded(b) == WORSE
 
 
 @on(a=TRAINER, b=TRAINER, c=PLAYER)
@@ -144,6 +154,7 @@ async def test_trainer_resumes_beside_the_restored_shards_and_not_beside_its_own
         ("policy/model.pth", ["policy/config.json"], "policy/"),
         ("policy/model.safetensors.index.json", [], "policy/"),
         ("model.safetensors.index.json", [], ""),
+        ("model-00001-of-00002.safetensors", ["model.safetensors.index.json"], ""),
     ],
 )
 def test_checkpoint_to_resume(name, others, checkpoint):

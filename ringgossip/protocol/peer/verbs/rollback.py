@@ -86,15 +86,15 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
 def checkpoint_to_resume(name: str, restored: list[str]) -> str:
     """Return what a trainer loads after a rollback of `name` with these files: it, or a folder above it.
 
-    It is the folder of a shard index, and of a file that went back together with others in its step or its
-    subfolder. The top folder is the empty string.
+    It is the folder of a shard index and its shards, and of a file that went back together with others in its
+    step or its subfolder. The top folder is the empty string.
     """
     parent = "".join(folders_above(name)[-1:])
     step = numbering_of(name).checkpoint
     folder = step if step.endswith("/") else parent
     if folder and any(other != name and other.startswith(folder) for other in restored):
         return folder
-    return parent if index_of(name) == name else name
+    return parent if index_of(name) in (name, *restored) else name
 
 
 def _refuse_growing_file(m: Machines, slot: Slot, sequence: int) -> None:
