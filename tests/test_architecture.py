@@ -32,7 +32,7 @@ FLOORS = (
     ("identity",),
     ("config",),
     ("content",),
-    ("results",),
+    ("results", "weights"),
     ("wire",),
     ("protocol",),
     ("folders",),

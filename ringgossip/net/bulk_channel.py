@@ -3,6 +3,7 @@
 The two threads do all the work on a body, however many connections there are: read, verify, encrypt and send;
 or receive, decrypt, verify and write. Trio's thread is notified afterwards. This keeps the bytes in the cache
 of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from thread to thread.
+Only weights are encoded and decoded on other cores, because that takes longer than all the rest.
 
 Bodies are striped over the connections in segments (`segments.py`). On a local link there is one
 connection and a segment is the whole body, for which the threads block in the kernel.
@@ -172,6 +173,7 @@ class BulkChannel:
 
     def post(self, chunk: SendChunk) -> None:
         """Queue a chunk to be read and sent, in order; a read error is reported through `sent`."""
+        self._outbox.encode_ahead(chunk)
         self._chunks.put(chunk)
 
     def acknowledged(self, numbers: Sequence[int], now: float) -> tuple[int, float]:
@@ -489,11 +491,16 @@ class BulkChannel:
         self._acknowledge(head)
         if (done := self._reassembly.add(head, data, began)) is None:
             return
+        if self._inbox.verify_later(head, done[0], partial(self._report, head, done[1], now)):
+            return
         came: memoryview | BodyResult | None = self._inbox.verify(head, done[0])
         if came is None and (came := self._inbox.borrow(head.total, lambda: self._closed)) is not None:
             came[: head.total] = done[0]
         if came is not None:
-            self._mailbox.post_later(partial(self._events.received, head, done[1], now, came))
+            self._report(head, done[1], now, came)
+
+    def _report(self, head: Head, began: float, ended: float, came: memoryview | BodyResult) -> None:
+        self._mailbox.post_later(partial(self._events.received, head, began, ended, came))
 
     def _acknowledge(self, head: Head) -> None:
         self._acks.append(head.number)
@@ -521,7 +528,11 @@ class BulkChannel:
             connection.arriving_since, ended = None, self._now()
             plaintext = self._plaintext_buffer(head.total)
             try:
-                verdict = self._inbox.verify(head, connection.open(sealed, plaintext[: head.total]))
+                body = connection.open(sealed, plaintext[: head.total])
+                if self._inbox.verify_later(head, body, partial(self._report, head, began, ended)):
+                    self._acknowledge(head)
+                    return
+                verdict = self._inbox.verify(head, body)
                 # The body matches no request that this thread knows, so pass it to trio's thread to decide.
                 if verdict is None:
                     buffer[: head.total], kept = plaintext[: head.total], True
@@ -531,4 +542,4 @@ class BulkChannel:
             if not kept:
                 self._inbox.give_back(buffer)
         self._acknowledge(head)
-        self._mailbox.post_later(partial(self._events.received, head, began, ended, verdict or buffer))
+        self._report(head, began, ended, verdict or buffer)

@@ -1,4 +1,4 @@
-"""Compress chunks for sending, and cache the results.
+"""Compress chunks for sending, and cache the results in memory. Deltas of weights are kept by the store.
 
 Several peers often want the same delta against the same old version. A peer that received a chunk
 compressed can pass it on unchanged, even if it no longer has the old version.
@@ -12,18 +12,21 @@ from threading import Condition, Lock
 from typing import Protocol
 
 from ringgossip._base.bounded import put_newest
-from ringgossip.content import encodings, floats
-from ringgossip.content.encodings import Effort
-from ringgossip.content.floats import ShiftSearch
 from ringgossip.net.reverse_deltas import ReverseDeltas
 from ringgossip.protocol.core import SendChunk
+from ringgossip.weights import encodings, floats
+from ringgossip.weights.encodings import Effort
+from ringgossip.weights.floats import ShiftSearch
 
 _MAX_BYTES = 16 * 2**20
 _ENTRY_BYTES = 400  # the memory of an entry besides its chunk. The delta of one new line has only about 70.
 _MAX_SEARCHES = 256
 
-# root, index, hash of the delta base, whether `floats.py` had its chance, whether the bytes were verified
-_Key = tuple[bytes, int, bytes, bool, bool]
+_MAX_DOWNLOADS = 4096  # for which the requested deltas are remembered
+
+_Key = tuple[
+    bytes, int, bytes, bool
+]  # root, index, hash of the delta base, whether `floats.py` had its chance
 
 
 class OlderChunks(Protocol):
@@ -41,14 +44,19 @@ class OlderChunks(Protocol):
     def find_neighbour(self, hash_: bytes, root: bytes, index: int, distance: int) -> memoryview | None:
         """Return the chunk at this distance from the one that `find_chunk` finds with `related_only`."""
 
+    def keep_delta(self, root: bytes, index: int, base: bytes, frame: bytes, is_verified: bool) -> bool:
+        """Keep an encoded chunk if it is a delta of weights, and there is room; return whether it did."""
+
 
 class CompressedChunks:
     """An LRU cache of 16 MiB of compressed chunks. Thread-safe."""
 
     def __init__(self) -> None:
         self._known: OrderedDict[_Key, bytes] = OrderedDict()
+        self._unverified: set[_Key] = set()  # those made from bytes that were not hashed
         self._overwritten = ReverseDeltas()
         self._searches: dict[bytes, ShiftSearch] = {}  # by root
+        self._requested: dict[tuple[bytes, bytes], int] = {}  # bit sets of the deltas, by peer and root
         self._bytes = 0
         self._used = False
         self._lock = Lock()
@@ -69,15 +77,27 @@ class CompressedChunks:
                 self._in_work.remove(key)
                 self._work_ended.notify_all()
 
-    def get(self, chunk: SendChunk, *, is_verified: bool = True) -> bytes | None:
+    def is_first_request(self, chunk: SendChunk) -> bool:
+        """Note that a peer requests a delta. If it has done so before, forget what it may have rejected."""
+        with self._lock:
+            requested = self._requested.get((chunk.peer, chunk.root), 0)
+            bit = 1 << chunk.index
+            put_newest(self._requested, (chunk.peer, chunk.root), requested | bit, _MAX_DOWNLOADS)
+            if not requested & bit:
+                return True
+            if (key := (chunk.root, chunk.index, chunk.base, chunk.tries_floats)) in self._unverified:
+                self._forget(key)
+            return False
+
+    def get(self, chunk: SendChunk) -> bytes | None:
         """Return the cached compressed form of a chunk, unless the requester may get a smaller one."""
-        found = self._find(chunk, as_floats=True, is_verified=is_verified)
+        found = self._find(chunk, as_floats=True)
         if found is not None or chunk.tries_floats:
             return found
-        return self._find(chunk, as_floats=False, is_verified=is_verified)
+        return self._find(chunk, as_floats=False)
 
-    def _find(self, chunk: SendChunk, as_floats: bool, is_verified: bool = True) -> bytes | None:
-        key = (chunk.root, chunk.index, chunk.base, as_floats, is_verified)
+    def _find(self, chunk: SendChunk, as_floats: bool) -> bytes | None:
+        key = (chunk.root, chunk.index, chunk.base, as_floats)
         with self._lock:
             found = self._known.get(key)
             if found is not None:
@@ -103,17 +123,21 @@ class CompressedChunks:
         received = self._find(chunk, as_floats=False)  # A relay may lack the base of this one.
         made = min(filter(None, (made, received)), key=len, default=None)
         if made is not None and not unrelated:  # The next requester may have no right to an unrelated base.
-            self._put((chunk.root, chunk.index, chunk.base, chunk.tries_floats, True), made)
+            self._remember(chunk, made, older, is_verified=True)
         return made
 
     def make_unverified(
         self, chunk: SendChunk, content: memoryview, base: memoryview, older: OlderChunks
     ) -> bytes | None:
-        """Like `make`, from bytes that were not hashed. `get` returns the result only on request."""
+        """Like `make`, from bytes that were not hashed."""
         made = self._encode(chunk, content, base, older)
         if made is not None:
-            self._put((chunk.root, chunk.index, chunk.base, chunk.tries_floats, False), made)
+            self._remember(chunk, made, older, is_verified=False)
         return made
+
+    def _remember(self, chunk: SendChunk, made: bytes, older: OlderChunks, *, is_verified: bool) -> None:
+        if not older.keep_delta(chunk.root, chunk.index, chunk.base, made, is_verified):
+            self._put((chunk.root, chunk.index, chunk.base, chunk.tries_floats), made, is_verified)
 
     def _encode(
         self, chunk: SendChunk, content: memoryview, base: memoryview | None, older: OlderChunks | None
@@ -128,11 +152,13 @@ class CompressedChunks:
 
     def keep(self, root: bytes, index: int, base: bytes, received: bytes) -> None:
         """Cache a compressed chunk that has arrived, for requesters with the same delta `base`."""
-        self._put((root, index, base, floats.is_frame(received), True), received)
+        self._put((root, index, base, floats.is_frame(received)), received, is_verified=True)
 
-    def _put(self, key: _Key, compressed: bytes) -> None:
+    def _put(self, key: _Key, compressed: bytes, is_verified: bool) -> None:
         with self._lock:
             self._forget(key)
+            if not is_verified:
+                self._unverified.add(key)
             self._known[key] = compressed
             self._bytes += len(compressed) + _ENTRY_BYTES
             self._used = True
@@ -140,6 +166,7 @@ class CompressedChunks:
                 self._forget(next(iter(self._known)))
 
     def _forget(self, key: _Key) -> None:
+        self._unverified.discard(key)
         if key in self._known:
             self._bytes -= len(self._known.pop(key)) + _ENTRY_BYTES
 
@@ -148,6 +175,7 @@ class CompressedChunks:
         with self._lock:
             if not self._used:
                 self._known.clear()
+                self._unverified.clear()
                 self._bytes = 0
             self._used = False
             return not self._known

@@ -8,12 +8,12 @@ harmless.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from threading import Semaphore
 from typing import Protocol
 
 import trio
 
 from ringgossip.content.chunk_spans import SpanDamaged
-from ringgossip.content.encodings import looks_encoded
 from ringgossip.identity import PeerId
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
@@ -21,6 +21,9 @@ from ringgossip.net.core_host import CoreHost
 from ringgossip.net.segments import Head
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Effect
+from ringgossip.weights import floats, frames
+from ringgossip.weights.codec_threads import CodecThreads
+from ringgossip.weights.encodings import looks_encoded
 from ringgossip.wire.messages import GetChunks
 
 
@@ -41,6 +44,7 @@ class ChunkWriter(Protocol):
 # `_ASKED_AT_REST` are kept, for late responses.
 _MAX_ASKED = 16384
 _ASKED_AT_REST = 64
+_FRAMES_PER_THREAD = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +94,8 @@ class Inbox:
         self._fast = fast
         self._asked: dict[int, GetChunks] = {}  # our latest requests, by request number
         self.compressed = CompressedChunks()  # shared by receiving and sending
+        self.codec = CodecThreads()  # likewise
+        self._decoding = Semaphore(_FRAMES_PER_THREAD * self.codec.size)
 
     @property
     def mailbox(self) -> Mailbox:
@@ -140,8 +146,30 @@ class Inbox:
     def verify(self, head: Head, body: memoryview) -> BodyResult | None:
         """Verify and write a body, in a bulk connection's thread; None if it answers no request of ours."""
         question = self._asked.get(head.request)
-        if question is None:
-            return None
+        return None if question is None else self._verdict(question, head, body)
+
+    def verify_later(self, head: Head, body: memoryview, done: Callable[[BodyResult], None]) -> bool:
+        """Like `verify`, on another core if the body is a frame of weights; return False if it is not.
+
+        Blocks while many frames wait, so that TCP slows a peer that sends faster than we decode.
+        """
+        question = self._asked.get(head.request)
+        if question is None or not floats.is_frame(body):
+            return False
+        frame = memoryview(bytes(body))
+
+        def work() -> None:
+            try:
+                done(self._verdict(question, head, frame))
+            finally:
+                self._decoding.release()
+
+        self._decoding.acquire()
+        if self.codec.submit(work) is None:
+            work()
+        return True
+
+    def _verdict(self, question: GetChunks, head: Head, body: memoryview) -> BodyResult:
         try:
             return BodyResult(self._write(question.request, question.root, head.chunk, body, None))
         except Exception as error:
@@ -195,10 +223,10 @@ class Inbox:
     def _write(
         self, request: int, root: bytes, index: int, data: memoryview, hash_: bytes | None
     ) -> bool | None:
-        """Verify and write a body, in a thread; cache it if it arrived compressed."""
+        """Verify and write a body, in a thread; cache it if it is compressed, and the store does not."""
         good = self._writer.verify_and_write(root, index, data, hash_)
         question = self._asked.get(request)
-        if good and question is not None and looks_encoded(data):
+        if good and question is not None and looks_encoded(data) and not frames.is_delta(data):
             self.compressed.keep(root, index, question.base_of(index), bytes(data))
         return good
 

@@ -601,7 +601,12 @@ class Links:
         if opened.extension is not None:
             self._host.perform(self._host.core.extension_found(opened.extension.packed, trio.current_time()))
         outbox = partial(
-            Outbox, self._reader, self._readers, self._sending, compressed=self._inbox.compressed
+            Outbox,
+            self._reader,
+            self._readers,
+            self._sending,
+            compressed=self._inbox.compressed,
+            codec=self._inbox.codec,
         )
         shared = self._host, self._inbox, outbox, self._budget, self._black_holes
         link = Link(number, opened.stream, opened.reader, certificate, address, way, *shared)

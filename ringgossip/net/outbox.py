@@ -7,7 +7,9 @@ not use this queue.
 
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from ringgossip.net.buffers import BufferPool
@@ -15,6 +17,7 @@ from ringgossip.net.compressed_chunks import CompressedChunks, OlderChunks
 from ringgossip.net.inbox import describe_failure
 from ringgossip.net.thread_pools import Workers
 from ringgossip.protocol.core import SendChunk
+from ringgossip.weights.codec_threads import MIN_CODEC_BYTES, CodecThreads
 
 # Chunks read ahead while others are sent, since each read waits for a worker thread.
 _AHEAD = 4
@@ -31,11 +34,11 @@ class ChunkReader(OlderChunks, Protocol):
     def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
         """Fill `into` without hashing, for a peer; return False unless the file was just published."""
 
-    def is_fresh(self, root: bytes) -> bool:
-        """Return whether `read_fresh` is likely to succeed."""
+    def find_delta(self, root: bytes, index: int, base: bytes) -> bytes | None:
+        """Return a stored delta of weights, unverified."""
 
-    def read_base(self, root: bytes, index: int, hash_: bytes) -> memoryview | None:
-        """Return the delta base of a fresh chunk without hashing; None if that is not safe."""
+    def read_pair(self, root: bytes, index: int, base: bytes, into: memoryview) -> memoryview | None:
+        """Fill `into` and return the delta base, both without hashing; None if that is not safe."""
 
     def read_span(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with adjacent chunks; raises `StoreError`."""
@@ -68,6 +71,7 @@ class Outbox:
         pool: BufferPool,
         changed: Callable[[], None],
         compressed: CompressedChunks,
+        codec: CodecThreads | None = None,
     ) -> None:
         """`changed` is called when the next body for the TLS connection is ready."""
         self._reader = reader
@@ -75,6 +79,8 @@ class Outbox:
         self._pool = pool
         self._changed = changed
         self._compressed = compressed
+        self._codec = codec
+        self._encoding: dict[SendChunk, Future[tuple[bytes, str | None]]] = {}  # each with its problem
         self._waiting: deque[SendChunk] = deque()
         self._ahead: deque[Body] = deque()  # bodies for the TLS connection
         self._under_way = self._bytes_under_way = 0
@@ -87,6 +93,20 @@ class Outbox:
         """Queue a granted chunk for the TLS connection."""
         self._waiting.append(chunk)
         self._read_ahead()
+
+    def encode_ahead(self, chunk: SendChunk) -> None:
+        """Have another core encode a chunk of weights that a bulk connection is going to `read`."""
+        is_weights = chunk.compress and chunk.tries_floats and chunk.length >= MIN_CODEC_BYTES
+        future = self._codec.submit(partial(self._encode, chunk)) if self._codec and is_weights else None
+        if future is not None:
+            self._encoding[chunk] = future
+
+    def _encode(self, chunk: SendChunk) -> tuple[bytes, str | None]:
+        body = Body(chunk, chunk.length)
+        if self._closed:
+            return b"", "its link has ended"
+        data = self._load_compressed(body, memoryview(bytearray(chunk.length)))
+        return bytes(data), body.problem
 
     def take(self) -> Body | None:
         """Return the next body if its read has completed or failed; `finished` must follow."""
@@ -108,6 +128,7 @@ class Outbox:
         """Drop all queued bodies; reads in progress release their buffers when they end."""
         self._closed = True
         self._waiting.clear()
+        self._encoding.clear()
         for body in self._ahead:
             if body.ready:
                 self.finished(body)
@@ -131,9 +152,12 @@ class Outbox:
     def _load(self, body: Body, into: memoryview) -> memoryview:
         """Read a chunk, and compress it if that is wanted; in a thread."""
         chunk = body.chunk
+        if (encoding := self._encoding.pop(chunk, None)) is not None:
+            data, body.problem = encoding.result()
+            body.length = len(data)
+            return memoryview(data)
         if chunk.compress:
-            with self._compressed.turn(chunk):
-                return self._load_compressed(body, into)
+            return self._load_compressed(body, into)
         if self._reader.read_fresh(chunk.root, chunk.index, into):
             return into
         if chunk.count > 1:
@@ -150,28 +174,31 @@ class Outbox:
 
     def _load_compressed(self, body: Body, into: memoryview) -> memoryview:
         chunk = body.chunk
-        compressed = self._compressed.get(chunk) or self._fresh_delta(chunk, into)
-        if compressed is None:
-            content = self._load_verified(body, into)
-            if body.problem is not None:
-                return content
-            compressed = self._compressed.make(chunk, content, self._reader) or content
+        with self._compressed.turn(chunk):
+            compressed = self._without_hashing(chunk, into)
+            if compressed is None:
+                content = self._load_verified(body, into)
+                if body.problem is not None:
+                    return content
+                compressed = self._compressed.make(chunk, content, self._reader) or content
         body.length = len(compressed)
         return memoryview(compressed)
 
-    def _fresh_delta(self, chunk: SendChunk, into: memoryview) -> memoryview | None:
-        """Return the bytes to send for a delta of a fresh file, without hashing; None for any other chunk.
+    def _without_hashing(self, chunk: SendChunk, into: memoryview) -> bytes | memoryview | None:
+        """Return the bytes to send if they are cached, or are a delta that the receiver's hash will check.
 
-        The cache keeps these apart. Otherwise it would repeat a wrong delta for as long as peers retry.
+        A peer that has rejected a delta requests it again. It then gets one from verified chunks.
         """
-        if not chunk.base or chunk.keep_base or not self._reader.is_fresh(chunk.root):
+        is_delta_of_finished_file = bool(chunk.base) and chunk.tries_floats and not chunk.keep_base
+        is_trusted = is_delta_of_finished_file and self._compressed.is_first_request(chunk)
+        if (cached := self._compressed.get(chunk)) is not None or not is_trusted:
+            return cached
+        if (stored := self._reader.find_delta(chunk.root, chunk.index, chunk.base)) is not None:
+            return stored if len(stored) < chunk.length else None
+        base = self._reader.read_pair(chunk.root, chunk.index, chunk.base, into)
+        if base is None:
             return None
-        if (delta := self._compressed.get(chunk, is_verified=False)) is None:
-            base = self._reader.read_base(chunk.root, chunk.index, chunk.base)
-            if base is None or not self._reader.read_fresh(chunk.root, chunk.index, into):
-                return None
-            delta = self._compressed.make_unverified(chunk, into, base, self._reader)
-        return into if delta is None else memoryview(delta)
+        return self._compressed.make_unverified(chunk, into, base, self._reader) or into
 
     def give_back(self, body: Body) -> None:
         """Release the buffer of a body that `borrow` returned."""

@@ -40,6 +40,8 @@ class HistoryPacker:
 
     async def _step(self, *, is_busy: bool) -> bool:
         engine = self._engine
+        if engine.store.loans.has_work():  # First, because the history cannot depend on a file that is lent.
+            await engine.pools.history.call(engine.store.loans.end_all)
         query = engine.core.query
         now = trio.current_time()
         self._packing.begin()

@@ -171,7 +171,7 @@ class SendChunk:
     is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too. With
     `related_only`, the peer may not read everything: seek the base only in versions related to `root`.
 
-    With `tries_floats`, it is sent in the encoding of `content/floats.py` if that is smaller, and in its
+    With `tries_floats`, it is sent in the encoding of `weights/floats.py` if that is smaller, and in its
     small mode if the fast one would leave more than the share `small_above`.
 
     With a `count` above 1 the body is an uncompressed span (`content/chunk_spans.py`) of `length` bytes.

@@ -54,9 +54,10 @@ from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, jour
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.lending import lend
-from ringgossip.storage.holdings.recently_hashed import is_fresh, read_base, read_fresh
+from ringgossip.storage.holdings.recently_hashed import read_fresh
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
+from ringgossip.storage.holdings.weight_deltas import WeightDeltas
 from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
@@ -82,6 +83,7 @@ from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.snapshots.samples import Sample
 from ringgossip.storage.snapshots.snapshot_store import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.upkeep.adoption import UnindexedFiles
+from ringgossip.storage.upkeep.loans import Loans
 from ringgossip.storage.upkeep.packing import Packing
 from ringgossip.storage.upkeep.probe import VolumeCapabilities, probe
 from ringgossip.storage.upkeep.recovery import Scrubber, restore, restore_links
@@ -170,6 +172,8 @@ class Store:
         )
         self.history = self._holdings.history
         self.packing = Packing(holdings=self._holdings, space=self._space, is_private=not shared)
+        self.loans = Loans(holdings=self._holdings, space=self._space, is_private=not shared)
+        self._holdings.frames.has_room = self._space.allows_reserve
         self.changed_replicas = ChangedReplicas(self._holdings, self._space)
         self._finishing = Finishing(
             changed=self.changed_replicas,
@@ -230,9 +234,11 @@ class Store:
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
         self.release_sources = partial(release_sources, self._holdings)
-        self.is_fresh = partial(is_fresh, self._holdings)
         self.read_fresh = partial(read_fresh, self._holdings)
-        self.read_base = partial(read_base, self._holdings)
+        deltas = WeightDeltas(self._holdings)
+        self.find_delta = deltas.find
+        self.keep_delta = deltas.keep
+        self.read_pair = deltas.read_pair
         self.lend = partial(lend, self._holdings)
         self.manifest_with = self._holdings.manifests.get
         self.min_free_bytes = self._space.min_free_bytes
@@ -921,6 +927,7 @@ class Store:
         """Sync partial downloads, stop the snapshot helper, close the index and release the lock."""
         was_open, self._is_open = self._is_open, False
         self.packing.close()
+        self.loans.close()
         self._receiving.close()
         if was_open:
             save_hashed(self._holdings, self._spares)

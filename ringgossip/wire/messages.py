@@ -818,7 +818,7 @@ class GetChunks(Message):
     `priority` is an index into `config.settings.PRIORITIES`. With `compressed`, a body may be a zstd frame;
     it is one exactly if it is shorter than its chunk. The frame may be a delta against the requester's older
     chunk at the same index: `bases` has the hash of each such chunk (zeros for none). A shorter body may also
-    be in the encoding of `content/floats.py`. A longer body holds several chunks (`content/chunk_spans.py`).
+    be in the encoding of `weights/floats.py`. A longer body holds several chunks (`content/chunk_spans.py`).
 
     `referred` counts how often this holder has referred the requester to other peers that then delivered too
     little of this content. `is_update` says that the requester lacks only a small change, which goes first.

@@ -32,7 +32,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     """Return the table. A cluster authority is created in the empty `folder`."""
     from ringgossip.api.event_messages import unpack_event
     from ringgossip.bucket import layout, patches
-    from ringgossip.content import chunks, floats, sidecars
+    from ringgossip.content import chunks, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes
     from ringgossip.content.record import ArtifactKey, unpack_record
@@ -53,6 +53,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from ringgossip.identity.renewals import Renewals
     from ringgossip.identity.tokens import join, make_token, read_token
     from ringgossip.protocol.membership.node_metadata import read_meta
+    from ringgossip.weights import floats
     from ringgossip.wire.codec import FrameReader, decode, pack_frame
     from ringgossip.wire.control import pack, unpack, unpack_error
     from tests.helpers.artifacts import Origin, manifest_of

@@ -4,7 +4,7 @@ from functools import cache
 
 import numpy
 
-from ringgossip.content import floats
+from ringgossip.weights import floats
 
 
 def versions(length: int, width: int = 4, step: float = 1e-6) -> tuple[bytes, bytes]:

@@ -178,7 +178,7 @@ class MemoryChunks:
         self.hashes: dict[int, bytes] = {}  # stands in for the manifest
         self.full = False
 
-    def is_fresh(self, root: bytes) -> bool:
+    def keep_delta(self, root: bytes, index: int, base: bytes, frame: bytes, is_verified: bool) -> bool:
         return False
 
     def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:

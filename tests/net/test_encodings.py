@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 from ringgossip.content import chunks
-from ringgossip.content.floats import Mode
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.protocol.core import SendChunk
+from ringgossip.weights.floats import Mode
 from tests.helpers.floats import mode_of, versions
 
 MIB = 2**20
@@ -32,6 +32,9 @@ class Older:
 
     def find_neighbour(self, hash_: bytes, root: bytes, index: int, distance: int) -> None:
         return None
+
+    def keep_delta(self, *_) -> bool:
+        return False
 
 
 def sent(chunk: SendChunk, new: bytes, older: Older, cache: CompressedChunks | None = None) -> bytes:
@@ -69,7 +72,7 @@ def test_sparse_update_is_never_larger_with_floats(changes: int, moved: int) -> 
 @pytest.mark.parametrize("width", [2, 4])
 def test_dense_update_is_not_first_made_as_a_frame(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = versions(MIB, width, step=1e-4)
-    monkeypatch.setattr("ringgossip.content.encodings.compress", None)
+    monkeypatch.setattr("ringgossip.weights.encodings.compress", None)
     assert mode_of(sent(FLOATS, new, Older(old))) is Mode.SMALL
 
 
@@ -95,8 +98,11 @@ def test_requests_at_one_moment_share_an_encoding() -> None:
     reads = []
 
     class Reader(Older):
-        def is_fresh(self, root: bytes) -> bool:
-            return False
+        def find_delta(self, *_) -> None:
+            return None
+
+        def read_pair(self, *_) -> None:
+            return None
 
         def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
             reads.append(index)

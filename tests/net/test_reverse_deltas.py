@@ -27,7 +27,8 @@ def versions(count: int) -> list[bytes]:
 def send(cache: CompressedChunks, base: bytes, new: bytes, stored: bytes, **fields) -> bytes | None:
     """Encode `new` for a requester that has `base`, while the store has only `stored`."""
     store = SimpleNamespace(
-        find_chunk=lambda hash_, *_: memoryview(stored) if hash_ == hash_bytes(stored) else None
+        find_chunk=lambda hash_, *_: memoryview(stored) if hash_ == hash_bytes(stored) else None,
+        keep_delta=lambda *_: False,
     )
     chunk = replace(SendChunk(bytes(16), 1, hash_bytes(new), 0, len(new), True, hash_bytes(base)), **fields)
     return cache.get(chunk) or cache.make(chunk, memoryview(new), store)

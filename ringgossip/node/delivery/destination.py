@@ -229,6 +229,7 @@ class Destination:
                 data=self._engine.store.data,
                 node=self._engine.core.name,
                 request_room=self._engine.store.request_room,
+                as_delivered=self._engine.store.loans.as_delivered,
             )
             files.adopt(one.planner.entries for one in self._all() if not one.planner.rules)
             self.planner.entries, self._files = files.ledger.entries, files

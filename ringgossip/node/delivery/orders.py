@@ -177,6 +177,8 @@ class Orders:
                 excluded=excluded,
                 published_files=self._files_sent(shares, own),
                 link=links,
+                # A program is expected to write to what it shares, and to move what is in its inbox.
+                borrow=None if shares or rule.once else partial(store.loans.lend, record),
                 is_heir=is_heir,
                 run=bool(rule.run),
                 replace=rule.replace and not must_stay,

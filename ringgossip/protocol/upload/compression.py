@@ -8,7 +8,7 @@ versions of them have much in common.
 With zstd, weights shrink by 7 % in fp32 and by a fifth in bf16, but that doubles the CPU cost of sending a
 model. Small gains are therefore taken only on a slow link, or under a byte budget.
 
-`content/floats.py` shrinks weights much further, and its fast mode outruns zstd. Its small mode is for chunks
+`weights/floats.py` shrinks weights much further, and its fast mode outruns zstd. Its small mode is for chunks
 that would spend longer on the link than in that encoder.
 """
 
@@ -35,7 +35,7 @@ _MAX_RATE = 1e9  # bytes per second; bounds a sample in which the socket was nev
 _SMALL_TRANSFER = 4 * 2**20  # bytes; compressing them takes 20 ms
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 SLOW_LINE = 50e6
-# Bytes of bf16 per second in the small mode of `content/floats.py`: on one core, and if the event loop lags.
+# Bytes of bf16 per second in the small mode of `weights/floats.py`: on one core, and if the event loop lags.
 _SMALL_MODE_RATE, _BUSY_SMALL_MODE_RATE = 200e6, 100e6
 # A link that our CPU kept idle seems infinitely fast. One such sample must not outweigh several slow ones.
 _MAX_SAMPLE_RATE = 1.5 * SLOW_LINE
@@ -163,7 +163,7 @@ class Compression:
     ) -> tuple[bool, int]:
         """Return whether to compress a chunk, and its expected size on the wire.
 
-        `least` is the result of `least_gain`. `floats`: `content/floats.py` would be tried too.
+        `least` is the result of `least_gain`. `floats`: `weights/floats.py` would be tried too.
         """
         if not wanted:
             return False, length

@@ -15,7 +15,7 @@ would take a whole sample of raw chunks to tell a link of 1 Gbit/s from a slight
 
 from ringgossip._base.backoff import Backoff
 
-CODEC_RATE = 250e6  # bytes per second; one core compresses games at 200 MB/s, and makes deltas at 330
+CODEC_RATE = 250e6  # bytes per second; one core compresses games at 200 MB/s
 SMALL_CHUNK = 64 * 1024  # the chunk size of databases and growing files
 _SMALL_CHUNK_CODEC_RATE = 125e6
 # Estimates for a machine whose event loop lags: for small chunks, and for weights, which outrun 1 Gbit/s.

@@ -544,8 +544,8 @@ class Serving:
             return False  # A measurement outweighs a guess.
         if wanted.base and self._lag.slack:
             return False  # To a busy sender even 1 Gbit/s seems fast, and a delta may save nearly all.
-        if wanted.base and _may_have_weights(record) and requester.speed.is_on_trial:
-            return False  # A wrong guess would send more than the whole delta has.
+        if wanted.base and _may_have_weights(record):
+            return False  # All cores make deltas, and the history needs them too. One core encrypts a link.
         return requester.speed.is_fast
 
     def _charge(self, requester: Requester, length: int, now: float) -> Out:

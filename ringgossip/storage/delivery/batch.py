@@ -49,7 +49,7 @@ class DeliveryBatch:
         remover: Remover,
     ) -> None:
         self.folder = folder
-        self._data = data
+        self.data = data
         self.ledger = ledger
         self.ownership = ownership
         self._staging = staging
@@ -85,7 +85,7 @@ class DeliveryBatch:
             self._recovery.recover_all()
             self._staging.prepare()
             if not self.ledger.entries:
-                name_ledger(self.folder, self._data)
+                name_ledger(self.folder, self.data)
             self.reserve = self._reserve()
         if order.path not in self._taken:
             if order.path not in self.ledger.entries:
@@ -95,7 +95,7 @@ class DeliveryBatch:
         return self._taken[order.path]
 
     def _reserve(self) -> int:
-        is_same_disk = self.folder.stat().st_dev == self._data.stat().st_dev
+        is_same_disk = self.folder.stat().st_dev == self.data.stat().st_dev
         return threshold(MIN_FREE_BYTES) if is_same_disk else 0
 
     def require_room(self, size: int) -> None:
@@ -105,11 +105,11 @@ class DeliveryBatch:
 
     def label(self, file: Path | int, path: str, entry: DeliveredPath) -> None:
         """Label what is about to be the entry of `path`."""
-        put_label(file, ledger_file(self.folder, self._data), path, entry)
+        put_label(file, ledger_file(self.folder, self.data), path, entry)
 
     def labelled(self, path: str) -> DeliveredPath | None:
         """Return the delivery that the label of `path` names."""
-        return labelled_entry(self.folder, path, ledger_file(self.folder, self._data))
+        return labelled_entry(self.folder, path, ledger_file(self.folder, self.data))
 
     def place(
         self,

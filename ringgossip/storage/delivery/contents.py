@@ -9,8 +9,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
-from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.progress import advanced
@@ -29,24 +28,29 @@ from ringgossip.storage.files.disk import (
     read_at,
     set_mtime,
     set_room_aside,
-    write_at,
     write_back_in_steps,
 )
-from ringgossip.storage.files.hashing import hash_file
+from ringgossip.storage.files.hashing import WRITE_BEHIND_BYTES, also_writing, hash_file
 from ringgossip.storage.files.letter_case import require_distinct_entries
 from ringgossip.storage.files.openers import is_local
 from ringgossip.storage.files.secret_scopes import Area
+from ringgossip.storage.published.folders import hash_folder
 
 _CHUNK_BYTES: Final = 1 << 20  # for listings that are not hashed
-_WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
 _BYTECODE: Final = "__pycache__"
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
 
+# Hard-links a file of the replica, given its path there, and returns its hashes; see `upkeep/loans.py`.
+Borrow = Callable[[str, Path], bytes | None]
 
-def signature_at(path: Path, files: Files | None = None) -> Signature | None:
+
+def signature_at(
+    path: Path, files: Files | None = None, restated: Callable[[Signature], Signature] = lambda found: found
+) -> Signature | None:
     """Return a signature that changes with any write at or below `path`; None if nothing is there.
 
-    While a folder has all of `files`, nothing else in it counts. Bytecode never does.
+    While a folder has all of `files`, nothing else in it counts. Bytecode never does. `restated` is
+    applied to each file's signature.
     """
     found = None
     try:
@@ -55,13 +59,13 @@ def signature_at(path: Path, files: Files | None = None) -> Signature | None:
             listing = Listing(filterfalse(_is_bytecode, files), _CHUNK_BYTES) if files else None
             if listing is None or (signatures := folders.file_signatures(path, listing)) is None:
                 listing, signatures = _without_bytecode(path, _CHUNK_BYTES)
-            return folders.combine_signatures(path, listing, signatures)
+            return folders.combine_signatures(path, listing, list(map(restated, signatures)))
     except FileNotFoundError:
         # If `path` was there, something below it vanished during the scan.
-        return None if found is None else signature_at(path, files)
+        return None if found is None else signature_at(path, files, restated)
     except ArtifactRefused:
         pass  # No artifact looks like this folder, so its own signature is enough.
-    return None if found is None else Signature.of(found)
+    return None if found is None else restated(Signature.of(found))
 
 
 def _is_bytecode(entry: Entry) -> bool:
@@ -146,15 +150,14 @@ def _hashes_to(file: AnyFile, content: Content, copy: int | None = None, start: 
 
     `content.root` may be only the start of a hash, which is all that a rollback states of the rejected file.
     """
-    writing = Lock()  # Concurrent writes to one file spin in the kernel. Other threads hash meanwhile.
+
+    def read_plain(view: memoryview, offset: int) -> int:
+        return read_at(file, view, start + offset)
+
+    read_chunk = read_plain if copy is None else also_writing(read_plain, copy)
 
     def read(view: memoryview, offset: int) -> int:
-        count = read_at(file, view, start + offset)
-        if copy is not None:
-            with writing:
-                write_at(copy, view[:count], offset)
-            if (offset + count) // _WRITE_BEHIND_BYTES > offset // _WRITE_BEHIND_BYTES:
-                begin_to_write(copy)
+        count = read_chunk(view, offset)
         if content.header and not offset and sqlite_files.is_database(view):
             sqlite_files.undo_mode_switch(view, bytes.fromhex(content.header))
         return count
@@ -180,7 +183,7 @@ def _copying(
         if not is_clone and found.st_size + reserve > free_bytes(target):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         yield old, new, found.st_size, is_clone
-        if found.st_size > _WRITE_BEHIND_BYTES and not is_local(new):
+        if found.st_size > WRITE_BEHIND_BYTES and not is_local(new):
             write_back_in_steps(new)  # On NFS, setting a time waits for all of it.
         set_mtime(new, modified_ns or found.st_mtime_ns)
         if found.st_size >= _CHUNK_BYTES:  # Smaller files are written faster together.
@@ -195,38 +198,55 @@ def copy_file(
         try:
             if is_clone:
                 return os.fstat(new).st_size == content.size and _hashes_to(new, content)
-            if size == content.size > _WRITE_BEHIND_BYTES:
+            if size == content.size > WRITE_BEHIND_BYTES:
                 set_room_aside(new, size)
             return size == content.size and _hashes_to(old, content, copy=new)
         except ArtifactRefused:  # It shrank meanwhile.
             return False
 
 
-def copy_unnamed(source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int) -> list[Path]:
-    """Copy the files of a folder; return the unsynced copies. Their names are numbers until `name_files`."""
+class Unnamed(NamedTuple):
+    """The result of `copy_unnamed`."""
+
+    copies: list[Path]  # not synced
+    hashes: dict[str, bytes]  # by the name of each file that was borrowed: those of the chunks that it fills
+
+
+def copy_unnamed(
+    source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int, borrow: Borrow
+) -> Unnamed:
+    """Copy or borrow the files of a folder. Their names are numbers until `name_files`."""
     target.mkdir()
-    copies = []
+    made = Unnamed([], {})
     for entry, unnamed in zip(listing.entries, _unnamed(listing).entries, strict=True):
-        if entry.is_file:
-            copies.append(target / unnamed.path)
-            mode = 0o777 if entry.executable else 0o666
-            with _copying(source / entry.path, copies[-1], modified_ns, reserve, mode) as opened:
-                old, new, size, is_clone = opened
-                if not is_clone:
-                    copy_range(old, 0, size, new, 0)
-            advanced()
-    return copies
+        if not entry.is_file:
+            continue
+        made.copies.append(copy := target / unnamed.path)
+        if hashes := borrow(entry.path, copy):
+            made.hashes[unnamed.path] = hashes
+            continue
+        mode = 0o777 if entry.executable else 0o666
+        with _copying(source / entry.path, copy, modified_ns, reserve, mode) as (old, new, size, is_clone):
+            if not is_clone:
+                copy_range(old, 0, size, new, 0)
+        advanced()
+    return made
 
 
-def has_unnamed(target: Path, listing: Listing, content: Content) -> bool:
+def has_unnamed(target: Path, listing: Listing, content: Content, made: Unnamed) -> bool:
     """Like `has_content`, for the result of `copy_unnamed`."""
     unnamed = _unnamed(listing)
     files = (entry for entry in unnamed.entries if entry.is_file)
+    if listing.size != content.size or any(
+        (target / entry.path).stat().st_size != entry.size for entry in files
+    ):
+        return False
     try:
-        is_sized = all((target / entry.path).stat().st_size == entry.size for entry in files)
-        return is_sized and _has_files(target, unnamed, content)
+        with closing(folders.FolderFiles(target, unnamed)) as opened:
+            hashes = hash_folder(opened, made.hashes)
     except ArtifactRefused:
         return False
+    return Manifest(content.size, content.chunk_size, hashes).root.hex() == (content.part or content.root)
 
 
 def _unnamed(listing: Listing) -> Listing:

@@ -1,6 +1,7 @@
 """Carry out one order. It takes these steps, and may be killed after any of them.
 
-1. Copy the version to a staging path, hashing it on the way, and sync the copy.
+1. Copy the version to a staging path, hashing it on the way, and sync the copy. A large model is
+   borrowed instead (`upkeep/loans.py`).
 2. Add the new content to the path's entry, durably. The old and the new content are now both ours.
 3. Remove the old sidecars, and a shard's index.
 4. Exchange the copy with the old file. If another program changed that since the last check, undo this.
@@ -43,7 +44,7 @@ from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import StagingPaths
 from ringgossip.storage.delivery.swapping import is_open_for_writing
 from ringgossip.storage.delivery.users_files import going_back_text, would_go_back
-from ringgossip.storage.files.disk import Signature, Steps, set_mtime
+from ringgossip.storage.files.disk import Signature, Steps, free_bytes, set_mtime
 from ringgossip.storage.files.folders import FolderFiles, list_folder, scan
 from ringgossip.storage.files.openers import has_opener, has_writer
 from ringgossip.storage.files.sqlite_files import are_unused, journals_of
@@ -441,8 +442,13 @@ class Delivery:
             staged.symlink_to(self._wanted.target)
             return []
         if self._listing is not None:
-            copies = copy_unnamed(source.path, staged, self._listing, modified_ns, self._batch.reserve)
-            is_intact = has_unnamed(staged, self._listing, self._content)
+            made = copy_unnamed(
+                source.path, staged, self._listing, modified_ns, self._batch.reserve, self._borrow
+            )
+            copies = made.copies
+            is_intact = has_unnamed(staged, self._listing, self._content, made)
+        elif not is_executable(self._record) and self._borrow("", staged):
+            return [staged]
         else:
             copies = [staged]
             mode = 0o777 if is_executable(self._record) else 0o666
@@ -450,6 +456,15 @@ class Delivery:
         if not is_intact:
             raise SourceChanged(self._record, source.path)
         return copies
+
+    def _borrow(self, inner: str, staged: Path) -> bytes | None:
+        """Stage a hard link of the replica's file, unless it has to inherit the folder's group or ACL."""
+        borrow = self._order.borrow
+        if borrow is None or not staged.is_relative_to(self._batch.data):
+            return None
+        if self._record.size + self._batch.reserve > free_bytes(staged.parent):
+            return None  # The store could not make its copy. This delivery then asks for room.
+        return borrow(inner, staged)
 
     # --- appending --------------------------------------------------------------------------------
 

@@ -41,15 +41,22 @@ class DeliveryFolder:
     """One `folder:` of `deliver:`. Methods block and raise `OSError` or `OperationFailed`; use one thread."""
 
     def __init__(
-        self, *, folder: Path, data: Path, node: str, request_room: Callable[[int], bool] = lambda size: False
+        self,
+        *,
+        folder: Path,
+        data: Path,
+        node: str,
+        request_room: Callable[[int], bool] = lambda size: False,
+        as_delivered: Callable[[Signature], Signature] = lambda found: found,
     ) -> None:
-        """`request_room` is `Space.request` of the data folder."""
+        """`request_room` is `Space.request` of the data folder, and `as_delivered` that of its `Loans`."""
         self._request_room = request_room
         self.folder = folder
         self.ledger = ledger = Ledger(ledger_file(folder, data))
         self._data = data
         self._staging = Staging(folder, ledger_file(folder, data), node)
         self._ownership = Ownership(folder=folder, ledger=ledger)
+        self._ownership.as_delivered = as_delivered
         self._labels = MissingLabels(folder=folder, ledger=ledger, ledger_file=ledger_file(folder, data))
         self._recovery = Recovery(folder=folder, ledger=ledger, staging=self._staging)
         self._remover = Remover(

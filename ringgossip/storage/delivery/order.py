@@ -54,6 +54,9 @@ class Order:
     # Set if our own folder of this name was published without excluded files: the files that were sent.
     published_files: Files | None = None
     link: bool = False
+    borrow: Callable[[str, Path], bytes | None] | None = (
+        None  # `Loans.lend`, if the path may get our own file
+    )
     is_heir: bool = False  # A decision has given it this path, so the lines that it lacks have another.
     run: bool = False  # Set `run_due` in the entry if anything changes.
     replace: bool = False  # Rename a user's file to a backup, instead of raising `Blocked`.

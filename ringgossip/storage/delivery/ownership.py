@@ -9,7 +9,7 @@ folder is written through.
 
 import os
 import stat
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
@@ -74,6 +74,7 @@ class Ownership:
     def __init__(self, *, folder: Path, ledger: Ledger) -> None:
         self._folder = folder
         self._ledger = ledger
+        self.as_delivered: Callable[[Signature], Signature] = lambda found: found  # that of `Loans`
         self._foreign: dict[str, _Foreign] = {}
         self.may_lack_labels = False  # The ledger of a release that set no labels was lost.
         self.witnessed: dict[str, int] = {}  # mirrored paths seen since the start, with the folder's inode
@@ -95,8 +96,11 @@ class Ownership:
             return PathContent(signature_at(target))  # The user's rows are in the WAL.
         if entry.signature and entry.contents:
             delivered = entry.contents[-1]
-            if signature_at(target, delivered.files) == entry.signature:
-                return PathContent(entry.signature, delivered)
+            current = signature_at(target, delivered.files)
+            if current == entry.signature:
+                return PathContent(current, delivered)
+            if signature_at(target, delivered.files, self.as_delivered) == entry.signature:
+                return PathContent(current, delivered)
         signature = signature_at(target)
         return PathContent(None) if signature is None else self._recognise(path, signature, entry)
 

@@ -10,10 +10,12 @@ from typing import Final, Self
 
 from ringgossip._base.cores import usable_cores
 from ringgossip.content.chunks import HASH_BYTES, check_chunk_size, chunk_count, hash_chunks, truncated
+from ringgossip.storage.files.disk import begin_to_write, write_at
 
 _PIECE_BYTES: Final = 1 << 20  # Stays in a core's cache between the read and the hash.
 _BYTES_PER_THREAD: Final = 4 << 20  # An estimate: less does not repay a thread and its buffer.
 _MAX_THREADS: Final = 8  # An estimate: together they are faster than a disk.
+WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
 
 ReadAt = Callable[[memoryview, int], int]  # like `disk.read_at`; called from several threads
 
@@ -95,6 +97,21 @@ class Hashing:
             at = offset // self._chunk_size * HASH_BYTES
             self._hashes[at : at + len(hashes)] = hashes
             yield offset + count
+
+
+def also_writing(read: ReadAt, copy: int) -> ReadAt:
+    """Return a reader that writes what it reads to the same position in the file `copy`."""
+    writing = Lock()  # Concurrent writes to one file spin in the kernel. Other threads hash meanwhile.
+
+    def read_and_write(view: memoryview, offset: int) -> int:
+        count = read(view, offset)
+        with writing:
+            write_at(copy, view[:count], offset)
+        if (offset + count) // WRITE_BEHIND_BYTES > offset // WRITE_BEHIND_BYTES:
+            begin_to_write(copy)
+        return count
+
+    return read_and_write
 
 
 def hash_file(read: ReadAt, size: int, chunk_size: int) -> bytes:

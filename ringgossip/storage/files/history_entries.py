@@ -3,7 +3,7 @@
     header | for each chunk, the offset at which its frame ends | the frames
 
 A frame is empty if the base has the same chunk, the chunk itself if it has that length, and otherwise one of
-`content/encodings.py`. An entry without a base needs no other file. Nothing here is verified: the reader
+`weights/encodings.py`. An entry without a base needs no other file. Nothing here is verified: the reader
 compares what it has decoded with the content's manifest.
 """
 
@@ -15,11 +15,11 @@ from struct import Struct
 from typing import Final
 
 from ringgossip._base.descriptors import open_fd
-from ringgossip.content import encodings
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, chunk_size_problem
-from ringgossip.content.floats import Older
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.files.disk import read_bytes, write_at
+from ringgossip.weights import encodings
+from ringgossip.weights.floats import Older
 
 _MAGIC: Final = b"RGHIST\x00\x01"
 _HEADER: Final = Struct("<8s32s32sQI?")  # magic, root, base, size, chunk size, whether a frame is shifted

@@ -11,6 +11,7 @@ from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
 from ringgossip.storage.holdings.whole_copies import WholeCopies
 from ringgossip.storage.index.connection import Index
 from ringgossip.storage.layout import Layout
+from ringgossip.weights.frame_files import FrameFiles
 
 
 class Holdings:
@@ -31,6 +32,8 @@ class Holdings:
         self.damage = Damage(table=self.table, copies=self.copies, on_lost=on_lost)
         self.reader = Reader(table=self.table, copies=self.copies, damage=self.damage)
         self.whole_copies = WholeCopies()
+        self.frames = FrameFiles(layout.data / "frames")
+        self.on_loan: dict[bytes, set[str]] = {}  # see `upkeep/loans.py`; changed only under `renaming`
         self.undisclosed = undisclosed
         self.stores_densely = stores_densely  # Holes cost room on this disk: see `files/dense.py`.
         # Shortcuts to what most of the store needs.
@@ -45,3 +48,4 @@ class Holdings:
 
     def close(self) -> None:
         self.files.close()
+        self.frames.clear()

@@ -45,6 +45,7 @@ from ringgossip.storage.files.history_entries import READ_FLAGS, Entry, EntryDam
 from ringgossip.storage.files.stored_files import OpenFiles, StoredFile, StoredFileKind
 from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import StoredFiles, lineage_of
+from ringgossip.weights import frames
 
 MAX_CHAIN: Final = 32  # links
 SHIFTED_LINKS: Final = 4  # what a shifted entry counts, because each one widens the read by a chunk
@@ -138,15 +139,15 @@ class History:
         while isinstance(file, Entry) and wanted:
             if len(links) > 2 * MAX_CHAIN:
                 raise EntryDamaged(f"{file.path} depends on itself")
-            frames = file.frames(wanted)
-            links.append((file, frames))
-            wanted = {needed for at, frame in frames.items() for needed in file.needs(at, frame)}
+            read = file.frames(wanted)
+            links.append((file, read))
+            wanted = {needed for at, frame in read.items() for needed in file.needs(at, frame)}
             if wanted:
                 file = self._file_of(file.base)
         chunks = {} if isinstance(file, Entry) else self._read_whole(file, chunk_size, wanted)
         yield None, chunks
-        for entry, frames in reversed(links):
-            chunks = {at: _decode_one(entry, at, frame, chunks) for at, frame in frames.items()}
+        for entry, read in reversed(links):
+            chunks = {at: _decode_one(entry, at, frame, chunks) for at, frame in read.items()}
             yield entry, chunks
 
     def _read_whole(self, file: StoredFile | Path, chunk_size: int, indices: Iterable[int]) -> _Chunks:
@@ -169,19 +170,51 @@ class History:
             raise ChunkMissing("the version on which it depends is not here")
         return found[0]
 
+    def _sent_with(self, records: Iterable[Record], index: int, hash_: bytes) -> list[tuple[Entry, Manifest]]:
+        with self.lock:
+            lineages = map(lineage_of, records) if self._sent else ()
+            entries = [entry for lineage in lineages for entry in self._sent_by_lineage.get(lineage, ())]
+            saves = [(entry, self._sent[entry].manifest) for entry in reversed(entries)]
+        return [
+            (entry, manifest)
+            for entry, manifest in saves
+            if 0 <= index < manifest.chunk_count and manifest.chunk_hash(index) == hash_
+        ]
+
+    def sent_with(self, records: Iterable[Record], index: int, hash_: bytes) -> list[Entry]:
+        """Return the earlier saves of these files that have this hash at `index`, the latest first."""
+        return [entry for entry, _ in self._sent_with(records, index, hash_)]
+
     def find_sent(
         self, records: Iterable[Record], index: int, hash_: bytes, distance: int
     ) -> memoryview | None:
         """Return chunk `index + distance` of an earlier save of these files that has this hash at `index`."""
-        with self.lock:
-            lineages = map(lineage_of, records) if self._sent else ()
-            entries = [entry for lineage in lineages for entry in self._sent_by_lineage.get(lineage, ())]
-            manifests = [self._sent[entry].manifest for entry in entries]
-        for entry, manifest in zip(reversed(entries), reversed(manifests), strict=True):
-            exist = all(0 <= at < manifest.chunk_count for at in (index, index + distance))
-            if exist and manifest.chunk_hash(index) == hash_:
+        for entry, manifest in self._sent_with(records, index, hash_):
+            if 0 <= index + distance < manifest.chunk_count:
                 with contextlib.suppress(StoreError):
                     return self.read(entry, manifest, index + distance)
+        return None
+
+    def forward_frame(self, entry: Entry, root: bytes, index: int, length: int) -> bytes | None:
+        """Return an unverified frame that makes a chunk of the later save `root` from that of `entry`.
+
+        It is the reverse of the frames between the two, if those can be added. The chunk has `length` bytes.
+        Raises `OSError`, `EntryDamaged` and `PeerMisbehaved`.
+        """
+        steps = []
+        for _ in range(MAX_CHAIN):
+            if min(entry.chunk_size, entry.size - index * entry.chunk_size) != length:
+                return None
+            if frame := entry.frames([index])[index]:
+                steps.append(frame)
+            if entry.base == root:
+                backward = None if length in map(len, steps) else frames.combine(steps, length)
+                return backward and frames.reverse(backward)
+            with self.lock:
+                later = self._by_root.get(entry.base, [])[-1:]
+            if not later:
+                return None
+            [entry] = later
         return None
 
     # --- chains -----------------------------------------------------------------------------------
@@ -214,6 +247,10 @@ class History:
             if isinstance(file, Entry) and file.base:
                 file = self._file_of(file.base)
         return file if isinstance(file, StoredFile) else None
+
+    def is_base(self, root: bytes) -> bool:
+        """Return whether an entry depends on this content. Never blocks."""
+        return root in self._by_base
 
     def has_base(self, entry: Entry) -> bool:
         """Return whether the next file of its chain is here."""

@@ -2,13 +2,13 @@
 
 from functools import cache
 
-from ringgossip.content import encodings, floats
 from ringgossip.content.chunk_spans import SpanDamaged, chunks_in_body, split_span
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.files.disk import ChunkMissing
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.partial import Partial
+from ringgossip.weights import encodings, floats, frames
 
 _MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
 
@@ -32,6 +32,15 @@ def write_chunk(
 
 
 def _write_encoded(holdings: Holdings, partial: Partial, index: int, frame: memoryview) -> bool | None:
+    # The download may get another base meanwhile, and the history must not store a frame for the wrong one.
+    base = holdings.manifests.get(partial.base) if partial.base and frames.is_delta(frame) else None
+    is_right = _decode_and_write(holdings, partial, index, frame)
+    if is_right and base is not None and base.root == partial.base and index < base.chunk_count:
+        holdings.frames.put(partial.record.root, index, base.chunk_hash(index), frame, is_verified=True)
+    return is_right
+
+
+def _decode_and_write(holdings: Holdings, partial: Partial, index: int, frame: memoryview) -> bool | None:
     # In an in-place update the file usually holds the base chunk, so one read serves both purposes.
     base = holdings.manifests.cached(partial.base)
     if base is not None and partial.began_with(base, index) and encodings.distances(frame) == (0,):

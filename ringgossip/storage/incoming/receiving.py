@@ -329,7 +329,10 @@ class Receiving:
         for stored in self._holdings.table.versions(record.key):
             manifest = self._holdings.manifests.get(stored.root)
             ours = stored.kind is not StoredFileKind.USER and stored.chunk_size == record.chunk_size
-            if ours and stored.listing is not None and manifest is not None:
+            is_lent = (
+                stored.root in self._holdings.on_loan
+            )  # A delivered file must not join a second version.
+            if ours and stored.listing is not None and manifest is not None and not is_lent:
                 signature, hashed = stored.signature, stored.hashed
                 if self._holdings.reader.is_unchanged(stored):
                     return OlderFolder(stored.path, signature, stored.listing, manifest, hashed)

@@ -30,6 +30,7 @@ class Reserve:
         return (
             self._release_names(at_once=True)
             or self._spares.evict(wanted)
+            or self._holdings.frames.release()
             or self._release_copy()
             or self._holdings.history.release_sent()
             or self._release_base(0)
@@ -44,7 +45,8 @@ class Reserve:
         while not self._space.allows_reserve():
             # A small base saves more than it takes.
             is_released = (
-                self._release_copy()
+                self._holdings.frames.release()
+                or self._release_copy()
                 or self._holdings.history.release_sent()
                 or self._release_base(threshold(SPARE_FROM))
             )

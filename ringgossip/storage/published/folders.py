@@ -4,9 +4,11 @@ It is served in place, and must have the same files before and after hashing.
 """
 
 import contextlib
+import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.folders import Listing, read_listing
@@ -24,14 +26,18 @@ from ringgossip.storage.files.folders import (
     list_source,
 )
 from ringgossip.storage.files.hashing import Hashing
+from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.secret_scopes import Area
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.recently_hashed import mark_fresh
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, report_hashed
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
+
+_MAX_FILES_CHECKED: Final = 1024  # for writers; a folder with more is a data set
 
 
 class FolderReader:
@@ -64,9 +70,10 @@ class FolderReader:
             if known is not None and stored is not None:
                 return SourceRead(stored, known, known=True)
             unchanged, overwritten = self._unchanged(rules, top, listing, signatures)
+            shows_writes = _shows_writes(top, listing, signatures)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             with contextlib.closing(FolderFiles(top, listing)) as files:
-                manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
+                manifest = Manifest(listing.size, rules.chunk_size, hash_folder(files, unchanged, progress))
                 if list_files() != (listing, signatures):
                     raise ArtifactRefused(
                         f"{top} changed while it was read: publish it when its writer is done"
@@ -83,6 +90,10 @@ class FolderReader:
         stored = StoredFile(
             StoredFileKind.USER, top, before, manifest.root, rules.chunk_size, listing=listing
         )
+        with contextlib.suppress(OSError):
+            found, stored.entry_signatures = stored.inspect() if shows_writes else (None, b"")
+            if found == before:
+                mark_fresh(stored)
         with contextlib.suppress(StoreError):
             # Open the files now, so that this version survives their deletion.
             self._holdings.files.get(stored)
@@ -121,7 +132,17 @@ def _files(listing: Listing) -> list[str]:
     return [entry.path for entry in listing.entries if entry.is_file]
 
 
-def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: ProgressCallback | None) -> bytes:
+def _shows_writes(top: Path, listing: Listing, signatures: list[Signature]) -> bool:
+    """Return whether each later write to a checkpoint's file changes its times; see `recently_hashed.py`."""
+    now = time.time_ns()
+    if len(signatures) > _MAX_FILES_CHECKED or not all(signature.is_settled(now) for signature in signatures):
+        return False
+    return all(has_writer(top / path) is False for path in _files(listing))
+
+
+def hash_folder(
+    files: FolderFiles, known: Mapping[str, bytes], progress: ProgressCallback | None = None
+) -> bytes:
     """Return the concatenated hashes of all chunks, without reading the whole chunks of `known` files."""
     listing = files.listing
     done = 0

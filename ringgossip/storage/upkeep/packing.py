@@ -4,7 +4,8 @@ Packing a version changes nothing in the index. After a crash, its row leads to 
 still there, and else to the entry. So the order is:
 
     1. write the entry, from verified chunks, and sync it
-    2. read it back through its chain, and compare every chunk with the manifest
+    2. read it back through its chain, and compare every chunk with the manifest. A frame that is the
+       reverse of one that we have received and verified is only compared with that
     3. give it the version's name, and sync that
     4. delete the whole file, or a folder after the delay of `holdings/old_folders.py`
 
@@ -25,8 +26,7 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
-from ringgossip.content import encodings
-from ringgossip.content.floats import ShiftSearch
+from ringgossip.content.chunks import chunk_length
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
@@ -59,6 +59,8 @@ from ringgossip.storage.holdings.table import may_have_weights
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
 from ringgossip.storage.published.private_copies import is_new_model
+from ringgossip.weights import encodings, frames
+from ringgossip.weights.floats import ShiftSearch
 
 _EFFORT: Final = encodings.Effort(tries_floats=True)
 _PROBES: Final = 8  # chunks that are encoded to estimate the size of an entry
@@ -118,7 +120,7 @@ class Packing:
 
     def has_work(self, packable: Iterable[Record]) -> bool:
         """Return whether `step` may find something to pack. Never blocks."""
-        return bool(self._replaced) or any(map(self._is_worth_trying, packable))
+        return bool(self._replaced or self._holdings.frames) or any(map(self._is_worth_trying, packable))
 
     def step(self, packable: Iterable[Record], needed: Iterable[Record], *, is_busy: bool) -> bool:
         """Work for a few seconds; return whether jobs may be left. While the peer `is_busy`, packing waits.
@@ -134,7 +136,11 @@ class Packing:
             if is_late := monotonic() >= until:
                 break
         self._history.prune()
+        self._holdings.frames.expire(self._is_whole)
         return is_late
+
+    def _is_whole(self, root: bytes) -> bool:
+        return any(stored.entry is None for stored in self._table.stored_files(root))
 
     def _try(self, record: Record, job: Callable[[], None]) -> None:
         try:
@@ -201,7 +207,9 @@ class Packing:
         if old.entry is None and not self._holdings.reader.is_unchanged(old):
             raise _Abandoned("it has yet to be verified")
         manifest = self._manifest(record.root)
-        frame_of = self._encoder(manifest, None if base is None else self._manifest(base.root))
+        later = None if base is None else self._manifest(base.root)
+        reversed_frame = partial(self._reversed_frame, manifest, later, only_verified=True)
+        frame_of = self._encoder(manifest, later, reversed_frame)
         share = _probe(manifest, frame_of)
         if old.entry is None and share > _MAX_SHARE:
             old.stays_whole = True
@@ -212,12 +220,17 @@ class Packing:
             with open_fd(entry.path, os.O_RDWR | os.O_CLOEXEC) as fd:
                 sync_file(fd)
             for index in self._indices(manifest):
-                self._history.read(entry, manifest, index)
+                # A frame that has made the successor's chunk from this one needs no trial.
+                known = reversed_frame(index)
+                if known is None or known != entry.frames([index])[index]:
+                    self._history.read(entry, manifest, index)
             try:
                 self._swapping = record
                 self._swap_in(record, old, entry, base)
             finally:
                 self._swapping = None
+        if base is not None:
+            self._holdings.frames.stored_in_history(base.root)
 
     def _is_safe_base(self, record: Record, base: StoredFile) -> bool:
         if not self._history.may_depend(record.root, base.root):
@@ -237,6 +250,8 @@ class Packing:
                 raise _Abandoned("it is in use")
             if entry.base and base not in self._table.stored_files(entry.base):
                 raise _Abandoned("its successor has gone")
+            if entry.base in self._holdings.on_loan:
+                raise _Abandoned("its successor has just been lent")
             entry.path = entry.path.rename(history.version_path(record))  # over the earlier entry, if any
             new = packed_file(entry, Signature.of(entry.path.lstat()))
             if old.entry is None:
@@ -259,7 +274,10 @@ class Packing:
         if earlier.chunk_size != later.chunk_size:
             return
         manifest = self._manifest(earlier.root)
-        frame_of = self._encoder(manifest, self._manifest(later.root))
+        base = self._manifest(later.root)
+        frame_of = self._encoder(
+            manifest, base, partial(self._reversed_frame, manifest, base, only_verified=False)
+        )
         share = _probe(manifest, frame_of)
         if share > _MAX_SENT_SHARE or not self._space.allows_reserve(int(share * earlier.size)):
             return
@@ -267,11 +285,29 @@ class Packing:
             if not self._is_open or not self._history.make_way_for_sent(earlier.root, later.root):
                 return
             self._history.add_sent(entry, manifest, later)
+        self._holdings.frames.stored_in_history(later.root)
         if self._table.is_previous(earlier):
             self._holdings.copies.forget_previous(earlier.key)
 
-    def _encoder(self, manifest: Manifest, base: Manifest | None) -> Callable[[int], bytes | memoryview]:
-        """Return a function that makes the frame of a chunk, from verified bytes."""
+    def _reversed_frame(
+        self, manifest: Manifest, base: Manifest | None, index: int, *, only_verified: bool
+    ) -> bytes | None:
+        """Return the frame of a chunk, if we have sent or received the one that made its successor."""
+        length = chunk_length(index, manifest.size, manifest.chunk_size)
+        if (
+            base is None
+            or index >= base.chunk_count
+            or chunk_length(index, base.size, base.chunk_size) != length
+        ):
+            return None
+        old = manifest.chunk_hash(index)
+        frame = self._holdings.frames.get(base.root, index, old, only_verified=only_verified)
+        return frames.reverse(frame) if frame is not None and frames.is_reversible(frame, length) else None
+
+    def _encoder(
+        self, manifest: Manifest, base: Manifest | None, known: Callable[[int], bytes | None]
+    ) -> Callable[[int], bytes | memoryview]:
+        """Return a function that makes the frame of a chunk from verified bytes, unless it is `known`."""
         search = ShiftSearch()
 
         @lru_cache(maxsize=3)
@@ -283,6 +319,8 @@ class Packing:
             has_base = base is not None and index < base.chunk_count
             if base is not None and has_base and base.chunk_hash(index) == manifest.chunk_hash(index):
                 return b""
+            if (frame := known(index)) is not None:
+                return frame
             chunk = self._history.read(manifest.root, manifest, index)
             older = (lambda distance: base_chunk(index + distance)) if has_base else None
             return encodings.encode(chunk, older, _EFFORT, search) or chunk

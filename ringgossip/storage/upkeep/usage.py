@@ -39,6 +39,7 @@ def stored_bytes(holdings: Holdings, spares: Spares, is_backup: Callable[[Record
     bases = {stored for stored_files in holdings.table.previous_files().values() for stored in stored_files}
     own = backup = 0
     reserve = sum(_received_bytes(idle.row) for idle in spares.idle()) + holdings.history.sent_bytes()
+    reserve += holdings.frames.size
     for stored in holdings.table.all_files():
         if stored in bases:
             reserve += _stored_bytes(stored)

@@ -12,7 +12,7 @@ from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.protocol.core import SendChunk
 from ringgossip.storage.files.disk import ChunkChanged, Signature
-from ringgossip.storage.holdings import reader, recently_hashed
+from ringgossip.storage.holdings import reader, recently_hashed, weight_deltas
 from ringgossip.storage.published import files
 from ringgossip.storage.store import Store
 from tests.helpers.stores import MIB, content, flip, publish
@@ -109,9 +109,10 @@ def next_step(store: Store, path: Path) -> bytes:
     return publish(store, path.with_name("next").replace(path), name="net.bin", sequence=2).root
 
 
-def received(store: Store, root: bytes, cache: CompressedChunks) -> tuple[bytes, bool]:
+def received(store: Store, root: bytes, cache: CompressedChunks, peer: bytes = b"b") -> tuple[bytes, bool]:
     """Return the second chunk as a holder of `DATA` decodes it, and whether it was a delta."""
-    body = Body(SendChunk(bytes(16), 1, root, 1, MIB, compress=True, base=hash_bytes(DATA[MIB:])), MIB)
+    base = hash_bytes(DATA[MIB:])
+    body = Body(SendChunk(peer, 1, root, 1, MIB, compress=True, base=base, tries_floats=True), MIB)
     data = Outbox(store, None, BufferPool(MIB), lambda: None, cache).read(body, memoryview(bytearray(MIB)))
     is_delta = 0 < len(data) < MIB
     return decompress(data, MIB, memoryview(DATA[MIB:])) if is_delta else bytes(data), is_delta
@@ -122,8 +123,8 @@ def test_delta_of_a_fresh_file_is_made_once_and_without_hashing(store, model, mo
     root, cache = next_step(store, model), CompressedChunks()
     monkeypatch.setattr(reader, "hash_bytes", None)
     assert received(store, root, cache) == (NEXT[MIB:], True)
-    monkeypatch.setattr(recently_hashed, "read_at", None)
-    assert received(store, root, cache) == (NEXT[MIB:], True)
+    monkeypatch.setattr(weight_deltas, "read_at", None)
+    assert received(store, root, cache, peer=b"c") == (NEXT[MIB:], True)
 
 
 def test_base_that_was_written_to_is_not_used(store: Store, model: Path) -> None:
@@ -133,9 +134,8 @@ def test_base_that_was_written_to_is_not_used(store: Store, model: Path) -> None
     assert received(store, root, CompressedChunks()) == (NEXT[MIB:], False)
 
 
-def test_delta_of_silent_damage_is_not_served_after_a_minute(store, model, rotten, monkeypatch) -> None:
+def test_delta_of_silent_damage_is_not_served_to_the_same_peer_again(store, model, rotten) -> None:
     root, cache = next_step(store, model), CompressedChunks()
     flip(model, MIB + 100)
     assert received(store, root, cache)[0] not in (b"", NEXT[MIB:])
-    monkeypatch.setattr(recently_hashed, "monotonic", lambda: recently_hashed.FRESH_SECONDS)
     assert received(store, root, cache) == (b"", False)

@@ -10,9 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ringgossip.content import chunks, floats
-from ringgossip.content.floats import Layout, Mode
+from ringgossip.content import chunks
 from ringgossip.errors import PeerMisbehaved
+from ringgossip.weights import floats
+from ringgossip.weights.floats import Layout, Mode
 from tests.helpers.floats import around, mode_of, versions
 
 LENGTH = 2**17
@@ -152,7 +153,7 @@ def test_malformed_frames_are_refused() -> None:
     old, new = versions(8192)
     older = around(old, len(old))
     frame = encoded(new, older)
-    heads = [b"RGF" + bytes(fields) + frame[6:] for fields in ((3, 4, 0), (1, 3, 0), (1, 4, 4), (2, 1, 0))]
+    heads = [b"RGF" + bytes(fields) + frame[6:] for fields in ((4, 4, 0), (1, 3, 0), (1, 4, 4), (2, 1, 0))]
     for bad in (b"", frame[:3], frame[:14], frame[:-1], frame + b"\0", frame + frame[14:], *heads):
         with pytest.raises(PeerMisbehaved):
             floats.decode(memoryview(bad), len(new), older)
@@ -179,7 +180,7 @@ import os, random, struct, subprocess, sys
 os.environ.pop("OPENBLAS_NUM_THREADS", None)
 os.environ.pop("OMP_NUM_THREADS", None)
 import ringgossip.node.opening
-from ringgossip.content.floats import encode
+from ringgossip.weights.floats import encode
 for other in random.randbytes(2**16), b"".join(b"line %d\\n" % line for line in range(9999)):
     assert encode(memoryview(other), None) is None
 assert "numpy" not in sys.modules

@@ -25,14 +25,14 @@ from ringgossip.content.chunks import decompress_up_to, hash_bytes, keep_freed_m
 from ringgossip.errors import PeerMisbehaved
 
 if TYPE_CHECKING:
-    from ringgossip.content.float_planes import Planes
+    from ringgossip.weights.float_planes import Planes
 
 _Bytes = bytes | memoryview
 # Returns the older version's chunk at this distance from ours: -1, 0 or 1. It is empty if there is none.
 Older = Callable[[int], _Bytes]
 
 _MAGIC: Final = b"RGF"
-_HEADER: Final = Struct("<3sBBBi4s")
+HEADER: Final = Struct("<3sBBBi4s")
 _NO_CHECK: Final = bytes(4)
 _WIDTHS: Final = (1, 2, 4)
 _MAX_PLANE_RATIO: Final = 3  # Gaps and differences take at most twice a chunk's length, and counts the rest.
@@ -63,6 +63,7 @@ class Mode(IntEnum):
     ALONE = 0  # without a base
     FAST = 1  # as differences
     SMALL = 2  # as differences, grouped by exponent: a fifth smaller, and a third as fast
+    UNDO = 3  # as in `FAST`, but the differences are subtracted: see `frames.py`
 
 
 class OtherBase(PeerMisbehaved):
@@ -161,7 +162,7 @@ def encode(
 def pack(chunk: _Bytes, mode: Mode, layout: Layout, base: _Bytes = b"", shift: int = 0) -> bytes:
     """Return the frame of a chunk. `base` is as long: the bytes of the older version from `shift` on."""
     _load()
-    from ringgossip.content import float_planes
+    from ringgossip.weights import float_planes
 
     numbers = layout.numbers(chunk)
     match mode:
@@ -169,9 +170,11 @@ def pack(chunk: _Bytes, mode: Mode, layout: Layout, base: _Bytes = b"", shift: i
             pieces = float_planes.write_alone(numbers, layout.width)
         case Mode.FAST:
             pieces = float_planes.write_changes(numbers, layout.numbers(base), layout.width)
+        case Mode.UNDO:
+            pieces = float_planes.write_changes(layout.numbers(base), numbers, layout.width)
         case Mode.SMALL:
             pieces = float_planes.write_grouped(numbers, layout.numbers(base), layout.width)
-    header = _HEADER.pack(_MAGIC, mode, *layout, shift, _check(base, shift))
+    header = HEADER.pack(_MAGIC, mode, *layout, shift, _check(base, shift))
     edges = chunk[: layout.skip], chunk[layout.skip + len(numbers) :]
     return b"".join((header, *edges, *_compressed(pieces)))
 
@@ -251,12 +254,12 @@ def _candidates(chunk: memoryview, older: Older, layout: Layout) -> Iterator[int
 
 def is_frame(body: _Bytes) -> bool:
     """Return whether `body` starts like a frame. An uncompressed chunk may do so too."""
-    return len(body) >= _HEADER.size and body[: len(_MAGIC)] == _MAGIC
+    return len(body) >= HEADER.size and body[: len(_MAGIC)] == _MAGIC
 
 
 def distances(frame: _Bytes) -> tuple[int, ...]:
     """Return which chunks of the older version a frame needs, as arguments of `Older`."""
-    _, mode, _, _, shift, _ = _HEADER.unpack_from(frame)
+    _, mode, _, _, shift, _ = HEADER.unpack_from(frame)
     if mode == Mode.ALONE:
         return ()
     if shift == 0:
@@ -271,13 +274,13 @@ def decode(frame: memoryview, length: int, older: Older | None) -> memoryview:
     """
     if not is_frame(frame):
         raise PeerMisbehaved("sent a chunk in an unknown encoding")
-    _, mode, width, skip, shift, check = _HEADER.unpack_from(frame)
+    _, mode, width, skip, shift, check = HEADER.unpack_from(frame)
     if mode > max(Mode) or width not in _WIDTHS or skip >= min(width, length):
         raise PeerMisbehaved("sent a chunk in an unknown encoding")
     if mode == Mode.SMALL and width == 1:
         raise PeerMisbehaved("sent bytes that are grouped by exponent")
-    planes_at = _HEADER.size + skip + (length - skip) % width
-    edges = frame[_HEADER.size : planes_at]
+    planes_at = HEADER.size + skip + (length - skip) % width
+    edges = frame[HEADER.size : planes_at]
     planes = _planes(frame[planes_at:], length, width)
     if mode == Mode.ALONE:
         numbers = planes.read_alone(length - len(edges))
@@ -287,8 +290,11 @@ def decode(frame: memoryview, length: int, older: Older | None) -> memoryview:
         base = _window(older, shift, length)
         if check != _check(base, shift):
             raise OtherBase("sent a delta against another version")
-        read = planes.read_changes if mode == Mode.FAST else planes.read_grouped
-        numbers = read(Layout(width, skip).numbers(base))
+        old = Layout(width, skip).numbers(base)
+        if mode == Mode.SMALL:
+            numbers = planes.read_grouped(old)
+        else:
+            numbers = planes.read_changes(old, subtracts=mode == Mode.UNDO)
     if not edges:
         return numbers
     return memoryview(b"".join((edges[:skip], numbers, edges[skip:])))
@@ -297,7 +303,7 @@ def decode(frame: memoryview, length: int, older: Older | None) -> memoryview:
 def _planes(compressed: memoryview, length: int, width: int) -> "Planes":
     pieces = decompress_up_to(compressed, _MAX_PLANE_RATIO * max(length, _MIN_LENGTH))
     _load()
-    from ringgossip.content.float_planes import Planes
+    from ringgossip.weights.float_planes import Planes
 
     return Planes(pieces, width)
 

@@ -5,9 +5,9 @@ Both are shorter than their chunk, and their first bytes tell them apart.
 
 from typing import NamedTuple
 
-from ringgossip.content import floats
 from ringgossip.content.chunks import MIN_GAIN, compress, decompress, looks_compressed, sampled_share
-from ringgossip.content.floats import Older, ShiftSearch
+from ringgossip.weights import floats
+from ringgossip.weights.floats import Older, ShiftSearch
 
 _CLEAR_WIN = 0.95  # size of a frame of numbers, relative to what a sample promises for zstd
 

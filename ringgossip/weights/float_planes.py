@@ -40,7 +40,13 @@ def write_alone(new: _Bytes, width: int) -> Iterator[bytes]:
 
 def write_changes(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
     """Encode the differences in their order."""
-    return _write_differences(_array(new, width) - _array(old, width))
+    after = _array(new, width)
+    before = _array(old, width)
+    is_changed = after != before
+    if _is_dense(is_changed):
+        return _write_all(after - before)
+    positions = numpy.flatnonzero(is_changed)
+    return _write_some(positions, after.take(positions) - before.take(positions))
 
 
 def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
@@ -54,16 +60,26 @@ def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
 
 def _write_differences(differences: _Array) -> Iterator[bytes]:
     is_changed = differences != 0
-    count = int(numpy.count_nonzero(is_changed))
-    if 2 * count > len(differences):
-        yield from _write_numbers(_zigzag(differences), _DENSE.to_bytes(4, "little"))
-        return
-    # A Huffman code spends at least a bit on each number, also on an unchanged one.
+    if _is_dense(is_changed):
+        return _write_all(differences)
     positions = numpy.flatnonzero(is_changed)
+    return _write_some(positions, differences.take(positions))
+
+
+def _is_dense(is_changed: _Array) -> bool:
+    """A Huffman code spends at least a bit on each number, also on an unchanged one."""
+    return bool(2 * numpy.count_nonzero(is_changed) > len(is_changed))
+
+
+def _write_all(differences: _Array) -> Iterator[bytes]:
+    return _write_numbers(_zigzag(differences), _DENSE.to_bytes(4, "little"))
+
+
+def _write_some(positions: _Array, differences: _Array) -> Iterator[bytes]:
     gaps = positions.astype("<u4")
     gaps[1:] -= gaps[:-1] + 1
-    yield from _write_numbers(gaps, count.to_bytes(4, "little"))
-    yield from _write_numbers(_zigzag(differences.take(positions)))
+    yield from _write_numbers(gaps, len(positions).to_bytes(4, "little"))
+    yield from _write_numbers(_zigzag(differences))
 
 
 def _write_numbers(numbers: _Array, prefix: bytes = b"") -> Iterator[bytes]:
@@ -88,11 +104,11 @@ class Planes:
         numbers = self._numbers(length // self._width, self._width)
         return self._finish(_rotated(numbers, 8 * self._width - 1))
 
-    def read_changes(self, old: _Bytes) -> memoryview:
-        """Undo `write_changes`."""
+    def read_changes(self, old: _Bytes, *, subtracts: bool = False) -> memoryview:
+        """Undo `write_changes`. With `subtracts`, `old` has the new numbers, and the result the old ones."""
         numbers = _array(old, self._width).copy()
         positions, differences = self._differences(len(numbers))
-        numbers[positions] += differences
+        numbers[positions] += -differences if subtracts else differences
         return self._finish(numbers)
 
     def read_grouped(self, old: _Bytes) -> memoryview:

@@ -1,0 +1,90 @@
+"""Find the delta that a peer has requested, or the two chunks from which to make it. Nothing is hashed.
+
+The peer verifies what it decodes. If it requests a chunk a second time, `net/outbox.py` does not come here,
+and reads verified chunks instead. So damage without a trace in a file's times costs one request.
+"""
+
+import contextlib
+import os
+
+from ringgossip._base.clock import monotonic
+from ringgossip.content.chunks import chunk_length
+from ringgossip.errors import PeerMisbehaved, StoreError
+from ringgossip.storage.files.disk import Signature, read_at
+from ringgossip.storage.files.history_entries import Entry
+from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.recently_hashed import shows_writes
+from ringgossip.weights import frames
+
+_WHOLE_FILES = (StoredFileKind.USER, StoredFileKind.CLONE, StoredFileKind.REPLICA, StoredFileKind.KEPT)
+
+
+class WeightDeltas:
+    """The deltas of one store. A `base` is the hash of the requester's older chunk. Thread-safe; blocks."""
+
+    def __init__(self, holdings: Holdings) -> None:
+        self._holdings = holdings
+
+    def find(self, root: bytes, index: int, base: bytes) -> bytes | None:
+        """Return a frame that was sent or received, or that follows from those of the history."""
+        if (frame := self._holdings.frames.get(root, index, base)) is not None:
+            return frame
+        history = self._holdings.history
+        with contextlib.suppress(OSError, StoreError, PeerMisbehaved):
+            for entry in self._entries_with(root, index, base):
+                if (
+                    frame := history.forward_frame(entry, root, index, self._length(root, index))
+                ) is not None:
+                    return frame
+        return None
+
+    def _length(self, root: bytes, index: int) -> int:
+        return self._holdings.reader.length(root, index) or 0
+
+    def _entries_with(self, root: bytes, index: int, base: bytes) -> list[Entry]:
+        """Return the entries of earlier saves that have the chunk `base`."""
+        holdings = self._holdings
+        if not holdings.history:
+            return []
+        sent = holdings.history.sent_with(holdings.table.records_with(root), index, base)
+        packed = (stored.entry for stored in self._files_with(root, index, base) if stored.entry is not None)
+        return [*sent, *packed]
+
+    def _files_with(self, root: bytes, index: int, base: bytes) -> list[StoredFile]:
+        table = self._holdings.table
+        others = table.other_versions(root)
+        bases = (other for other in others if self._holdings.manifests.has_chunk(other, index, base))
+        return [stored for other in bases for stored in table.stored_files(other)]
+
+    def keep(self, root: bytes, index: int, base: bytes, frame: bytes, is_verified: bool) -> bool:
+        """Keep a frame of differences for later requests; return False for any other, or without room."""
+        return frames.is_delta(frame) and self._holdings.frames.put(root, index, base, frame, is_verified)
+
+    def read_pair(self, root: bytes, index: int, base: bytes, into: memoryview) -> memoryview | None:
+        """Fill `into` with a chunk, and return its base; None if either has to be read with verification."""
+        for older in self._files_with(root, index, base):
+            chunk = memoryview(bytearray(chunk_length(index, older.size, older.chunk_size)))
+            if self._read(older, index, chunk):
+                older.used_as_base = monotonic()
+                newer = self._holdings.table.stored_files(root)
+                return chunk if any(self._read(stored, index, into) for stored in newer) else None
+        return None
+
+    def _read(self, stored: StoredFile, index: int, view: memoryview) -> bool:
+        """Fill `view` from a whole file; return False if a program may have written to that."""
+        if stored.kind not in _WHOLE_FILES or stored.own is not None or stored.unsure or stored.lacks(index):
+            return False
+        if stored.kind is StoredFileKind.USER and not shows_writes(stored):
+            return False
+        # The verified read that follows a failure reports the error.
+        with contextlib.suppress(OSError, StoreError), self._holdings.files.get(stored) as fd:
+            if read_at(fd, view, index * stored.chunk_size) < len(view):
+                return False
+            if stored.kind is not StoredFileKind.USER or not isinstance(fd, int):
+                return stored.is_unmodified(index)
+            state = os.fstat(fd)
+            found = Signature.of(state)
+            # Renaming the next save over a file unlinks it, which changes its ctime.
+            return found == stored.signature or (not state.st_nlink and found.same_file(stored.signature))
+        return False

@@ -1,0 +1,148 @@
+"""A save is encoded once, and written once before it is delivered. Real peers in virtual time."""
+
+import json
+import os
+from collections import Counter
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from ringgossip.storage.upkeep import loans
+from ringgossip.storage.upkeep.loans import Loans
+from ringgossip.weights import encodings
+from tests.helpers.floats import trained
+from tests.helpers.mirrors.training import MIRROR, PLAYER
+from tests.helpers.virtual import virtual_time
+from tests.helpers.virtual.quiet import until_quiet
+from tests.helpers.virtual.scenarios import on
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+
+CHUNKS = 3
+SIZE = CHUNKS << 20
+
+
+def weights(step):
+    size = SIZE - 128
+    header = json.dumps({"w": {"dtype": "BF16", "shape": [size // 2], "data_offsets": [0, size]}})
+    return (120).to_bytes(8, "little") + header.encode().ljust(120) + trained(step, size)
+
+
+@pytest.fixture(autouse=True)
+def _small_models_are_lent(monkeypatch):
+    monkeypatch.setattr(loans, "MIN_LENT_BYTES", 1 << 20)
+
+
+async def save(trainer, name, step):
+    path = trainer.work / "models" / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.with_name("new.tmp").write_bytes(weights(step))
+    virtual_time.touch(path.with_name("new.tmp"))
+    path.with_name("new.tmp").rename(path)
+    if name.startswith("checkpoint-"):
+        path.with_name("trainer_state.json").write_text("{}")
+        virtual_time.touch(path.with_name("trainer_state.json"))
+    await trio.sleep(7)
+    await until_quiet(18)
+    await trio.sleep(20)  # for the history
+
+
+def delivered(worker, name="model.safetensors"):
+    return worker.work / "models" / name
+
+
+def replica(worker, name="model.safetensors"):
+    return worker.data / "replicas/models/a" / name
+
+
+async def has_version(worker, sequence, step):
+    found = await worker.peer.wait_for("models", "model.safetensors", version=sequence)
+    return Path(found.path).read_bytes() == weights(step)
+
+
+def counting_encodings(counts):
+    encode = encodings.encode
+
+    def counted(chunk, older, *rest):
+        counts["deltas" if older else "alone"] += len(chunk) == 1 << 20
+        return encode(chunk, older, *rest)
+
+    return patch.object(encodings, "encode", counted)
+
+
+@on(a=MIRROR, b=PLAYER, c=PLAYER)
+async def test_save_is_encoded_once_for_all_workers_and_histories(start, a, b, c):
+    await save(a, "model.safetensors", 0)
+    await c.stop()
+    counts = Counter()
+    with counting_encodings(counts):
+        for step in 1, 2, 3:
+            await save(a, "model.safetensors", step)
+        await b.stop()
+        await start(c)
+        await c.peer.wait_for("models", "model.safetensors", newer_than=3, delivered=True)
+    assert counts == {"deltas": 3 * CHUNKS}
+    assert delivered(c).read_bytes() == weights(3)
+    assert c.peer.status()["counters"]["chunk_bytes_received"] < SIZE / 20
+    await start(b)
+    assert sum(file.stat().st_size for file in (b.data / "history").iterdir()) < SIZE / 20
+    assert await has_version(b, 1, step=0) and not list(b.data.glob("frames/*"))
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "checkpoint-1/model.safetensors"])
+def test_worker_gets_the_replicas_file_and_the_store_then_a_copy(tmp_path, name):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start, a, b):
+        with patch.object(Loans, "end_all"):
+            await save(a, name, 0)
+            assert delivered(b, name).samefile(replica(b, name))
+            inode = delivered(b, name).stat().st_ino
+        with patch("ringgossip.storage.delivery.ownership.has_content", side_effect=AssertionError):
+            await trio.sleep(30)
+        assert not b.peer.status()["problems"]
+        assert delivered(b, name).stat().st_ino == inode
+        assert [file.stat().st_nlink for file in (delivered(b, name), replica(b, name))] == [1, 1]
+        assert delivered(b, name).read_bytes() == replica(b, name).read_bytes() == weights(0)
+
+    story(tmp_path)
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_loan_ends_after_a_crash(start, a, b):
+    with patch.object(Loans, "end_all"):
+        await save(a, "model.safetensors", 0)
+        await b.stop()
+    await start(b)
+    await trio.sleep(10)
+    assert replica(b).stat().st_nlink == 1 and replica(b).read_bytes() == weights(0)
+
+
+@pytest.mark.parametrize("hides_the_write", [False, True])
+def test_write_to_a_lent_file_harms_no_version(tmp_path, hides_the_write):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start, a, b):
+        await save(a, "model.safetensors", 0)
+        with patch.object(Loans, "end_all"):
+            await save(a, "model.safetensors", 1)
+            before = delivered(b).stat()
+            assert before.st_nlink == 2
+            with delivered(b).open("r+b") as file:
+                file.seek(1000)
+                file.write(b"changed by a program")
+            if hides_the_write:
+                os.utime(delivered(b), ns=(before.st_atime_ns, before.st_mtime_ns))
+        await trio.sleep(120)
+        await a.stop()
+        assert await has_version(b, 1, step=0) and await has_version(b, 2, step=1)
+        assert b"changed by a program" in delivered(b).read_bytes()
+
+    story(tmp_path)
+
+
+@on(a=MIRROR, b=MIRROR | PLAYER)
+async def test_folder_that_a_program_writes_to_gets_no_loan(start, a, b):
+    with patch.object(Loans, "end_all"):
+        await save(a, "model.safetensors", 0)
+        assert delivered(b).stat().st_nlink == 1
