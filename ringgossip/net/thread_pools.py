@@ -298,6 +298,7 @@ class ThreadPools:
         self.folders = self._add("folders", 1)
         self.chores = self._add("chores", 1)
         self.history = self._add("history", 1)
+        self.loans = self._add("loans", 1)
         # Read other nodes' files on a shared disk; separate, because that may hang.
         self.shared = self._add("shared", 1)
         self._folder_numbers = count()

@@ -39,7 +39,7 @@ from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.monitoring.disk_forecast import sample_disk
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.own_address import own_addresses
-from ringgossip.node.packing import HistoryPacker
+from ringgossip.node.packing import HistoryPacker, end_loans
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.sent_secrets import withdraw_sent_secrets
@@ -204,6 +204,7 @@ async def _opened(
                     ("the first contact", peer.monitor.first_contact.run),
                     ("housekeeping", Housekeeping(engine).run),
                     ("packing the history", HistoryPacker(engine).run),
+                    ("copying delivered models", partial(end_loans, engine)),
                     ("updates that wait for readers", partial(retry_when_closed, engine)),
                     ("extending tokens", tokens.run),
                     ("shared folders", shares.run),

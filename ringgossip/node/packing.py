@@ -40,8 +40,6 @@ class HistoryPacker:
 
     async def _step(self, *, is_busy: bool) -> bool:
         engine = self._engine
-        if engine.store.loans.has_work():  # First, because the history cannot depend on a file that is lent.
-            await engine.pools.history.call(engine.store.loans.end_all)
         query = engine.core.query
         now = trio.current_time()
         self._packing.begin()
@@ -63,3 +61,13 @@ class HistoryPacker:
             engine.perform(engine.core.history_packed(sizes, trio.current_time()))
             self._reported = changes
         return has_more
+
+
+async def end_loans(engine: Engine) -> None:
+    """Copy the replicas that deliveries have borrowed, until cancelled. Packing must not delay that."""
+    loans = engine.store.loans
+    while True:
+        await next_tick(_INTERVAL)
+        if loans.has_work():
+            with suppress(OperationFailed):  # No thread can be started.
+                await engine.pools.loans.call(loans.end_all)

@@ -143,6 +143,34 @@ def hides_open_files(folder: Path) -> bool:
     return False
 
 
+def hold_off_writers(path: Path) -> int | None:
+    """Return a descriptor with a read lease; None if the file has a writer, or its disk has no leases.
+
+    Until `admit_writers`, a process that opens the file for writing blocks, for at most 45 seconds.
+    Raises `OSError` if the file cannot be opened.
+    """
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+    with contextlib.suppress(OSError):
+        if has_leases(fd):
+            fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)  # The default signal would terminate this process.
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+            return fd
+    os.close(fd)
+    return None
+
+
+def admit_writers(fd: int) -> None:
+    """Undo `hold_off_writers`. Closing would not end the lease while a forked child has the descriptor."""
+    with contextlib.suppress(OSError):  # It has expired.
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    os.close(fd)
+
+
+def has_waiting_writer(fd: int) -> bool:
+    """Return whether a process waits for the lease of `hold_off_writers`, or has broken it."""
+    return fcntl.fcntl(fd, fcntl.F_GETLEASE) != fcntl.F_RDLCK
+
+
 def refuses_lease(fd: int, kind: int) -> bool:
     """Take and release a lease; return whether an opener prevented that. Raises `OSError` otherwise.
 

@@ -2,6 +2,7 @@
 
 import os
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -31,9 +32,23 @@ def lend(holdings: Holdings, root: bytes, inner: str, target: Path) -> bool:
 
 def lent_files(data: Path) -> Counter[int]:
     """Return how many names each inode has in `versions/`."""
-    counts = Counter[int]()
-    for folder, _, names in os.walk(data / VERSIONS):
+    return Counter(inode for _, inode in _files(data))
+
+
+def relink(data: Path, inode: int, file: Path) -> None:
+    """Make the names of an inode in `versions/` hard links of `file`, which has the same bytes."""
+    temporary = data / VERSIONS / ".link"
+    for path, found in list(_files(data)):
+        if found == inode:
+            with suppress(OSError):  # That version is being deleted.
+                temporary.unlink(missing_ok=True)
+                os.link(file, temporary)
+                temporary.rename(path)
+            temporary.unlink(missing_ok=True)
+
+
+def _files(data: Path) -> Iterator[tuple[Path, int]]:
+    for folder, _, names in (data / VERSIONS).walk():
         for name in names:
             with suppress(OSError):
-                counts[Path(folder, name).lstat().st_ino] += 1
-    return counts
+                yield folder / name, (folder / name).lstat().st_ino

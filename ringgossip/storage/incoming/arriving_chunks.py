@@ -53,7 +53,29 @@ def _decode_and_write(holdings: Holdings, partial: Partial, index: int, frame: m
     except StoreError:
         # The chunk is then requested again without a base, and may well come compressed.
         return _write_valid(partial, index, _unpack(partial, index, frame, None)) or None
-    return _write_valid(partial, index, chunk)
+    if _write_valid(partial, index, chunk):
+        return True
+    return None if _has_damaged_base(holdings, partial.base, index, frame) else False
+
+
+def _has_damaged_base(holdings: Holdings, base: bytes, index: int, frame: memoryview) -> bool:
+    """Hash the chunks that a frame was decoded with, before its sender is blamed. Damage starts a repair."""
+    manifest = holdings.manifests.get(base) if base else None
+    if manifest is None:
+        return False
+    needed = [index + distance for distance in encodings.distances(frame)]
+    for at in filter(range(manifest.chunk_count).__contains__, needed):
+        chunk = memoryview(bytearray(chunk_length(at, manifest.size, manifest.chunk_size)))
+        try:
+            holdings.reader.read(base, at, chunk)
+            if hash_bytes(chunk) != manifest.chunk_hash(at):
+                for stored in holdings.table.stored_files(base):
+                    stored.unverified()
+                holdings.reader.read(base, at, chunk)
+                return True
+        except StoreError:
+            return True
+    return False
 
 
 def _write_span(partial: Partial, first: int, span: memoryview, hashes: bytes | None) -> bool:

@@ -3,9 +3,11 @@
 A worker would otherwise write and sync each save twice before it can load it. The delivery makes a hard link
 instead. A few seconds later we copy the file, and the copy becomes the replica.
 
-A program may write to the file in between. That damages only this version, which is then downloaded again:
-the history never depends on a file that is lent. Nothing records a loan. After a start, each large model
-that has a hard link outside the store counts as lent.
+Until then we hold a read lease (fcntl(2)), so a program that opens the file for writing waits for our copy.
+The kernel lets it in after 45 seconds, or when the peer ends. It can then damage only this version, which is
+downloaded again: the history never depends on a file that is lent.
+
+Nothing records a loan. After a start, each large model that has a hard link outside the store counts as lent.
 """
 
 import errno
@@ -37,14 +39,15 @@ from ringgossip.storage.files.disk import (
     sync_folder,
 )
 from ringgossip.storage.files.hashing import ReadAt, also_writing, hash_file
+from ringgossip.storage.files.openers import admit_writers, has_waiting_writer, hold_off_writers
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.lending import lent_files
+from ringgossip.storage.holdings.lending import lent_files, relink
 from ringgossip.storage.holdings.table import may_have_weights
 from ringgossip.storage.layout import Space
 
 MIN_LENT_BYTES: Final = 32 << 20  # A smaller file is copied and synced in a tenth of a second.
-_RETRY_SECONDS: Final = 60.0
+_RETRY_SECONDS: Final = 10.0
 _MAX_CTIMES: Final = 4096
 
 
@@ -57,6 +60,7 @@ class Loans:
         self._space = space
         self._is_private = is_private
         self._lent = holdings.on_loan
+        self._leases: dict[tuple[bytes, str], int] = {}  # descriptors; changed only under `renaming`
         self._retry_at = 0.0
         self._is_restored = not is_private
         self._is_open = True
@@ -66,6 +70,8 @@ class Loans:
         """Let a running copy end without changing anything."""
         with self._holdings.renaming:
             self._is_open = False
+            while self._leases:
+                admit_writers(self._leases.popitem()[1])
 
     def lend(self, record: Record, inner: str, target: Path) -> bytes | None:
         """Make `target` a hard link of a version's file, or of the file `inner` in its folder.
@@ -77,15 +83,25 @@ class Loans:
         if stored is None or not self._may_lend(record, stored, inner):
             return None
         hashes = self._hashes_of(stored, inner)
+        path = stored.path / inner
         with holdings.renaming, suppress(OSError):
-            is_alone = (stored.path / inner).lstat().st_nlink == 1 and not holdings.history.is_base(
-                stored.root
-            )
-            if hashes and is_alone and not stored.forgotten and (inner or stored.has_own_ctime()):
-                os.link(stored.path / inner, target)
-                self._lent.setdefault(stored.root, set()).add(inner)
+            is_alone = path.lstat().st_nlink == 1 and not holdings.history.is_base(stored.root)
+            is_untouched = not stored.forgotten and (bool(inner) or stored.has_own_ctime())
+            if hashes and is_alone and is_untouched and self._lease(stored, inner):
+                os.link(path, target)
                 return hashes
         return None
+
+    def _lease(self, stored: StoredFile, inner: str) -> bool:
+        """Begin a loan, unless writers cannot be kept out. Raises `OSError`."""
+        if (stored.root, inner) not in self._leases:
+            self._holdings.files.reopen(stored)  # The download's descriptor is open for writing.
+            descriptor = hold_off_writers(stored.path / inner) if self._is_open else None
+            if descriptor is None:
+                return False
+            self._leases[stored.root, inner] = descriptor
+        self._lent.setdefault(stored.root, set()).add(inner)
+        return True
 
     def _may_lend(self, record: Record, stored: StoredFile, inner: str) -> bool:
         name = inner or record.name
@@ -124,13 +140,20 @@ class Loans:
             self._restore()
         if monotonic() < self._retry_at:
             return
-        for root, names in list(self._lent.items()):
-            for inner in list(names):
-                try:
-                    self._end(root, inner)
-                except (OSError, StoreError, ArtifactRefused) as problem:
-                    log.debug("a replica still shares its file with a delivery: %s", problem)
-                    self._retry_at = monotonic() + _RETRY_SECONDS
+        with self._holdings.renaming:
+            loans = [(root, inner) for root, names in self._lent.items() for inner in names]
+        while loans:
+            loan = next(filter(self._has_waiting_writer, loans), loans[0])
+            loans.remove(loan)
+            try:
+                self._end(*loan)
+            except (OSError, StoreError, ArtifactRefused) as problem:
+                log.debug("a replica still shares its file with a delivery: %s", problem)
+                self._retry_at = monotonic() + _RETRY_SECONDS
+
+    def _has_waiting_writer(self, loan: tuple[bytes, str]) -> bool:
+        with self._holdings.renaming:
+            return loan in self._leases and has_waiting_writer(self._leases[loan])
 
     def _restore(self) -> None:
         self._is_restored = True
@@ -153,16 +176,14 @@ class Loans:
     def _end(self, root: bytes, inner: str) -> None:
         holdings = self._holdings
         for stored in holdings.table.stored_files(root):
-            if (
-                not stored.kind.is_received
-                or stored.own is not None
-                or not holdings.reader.is_unchanged(stored)
-            ):
-                continue  # If a program has written to it, a repair brings a new file.
+            if not stored.kind.is_received or stored.own is not None:
+                continue
             state = (stored.path / inner).lstat()
             if state.st_nlink > 1 + lent_files(holdings.layout.data)[state.st_ino]:
                 self._replace_by_copy(stored, inner, state)
         with holdings.renaming:
+            if (descriptor := self._leases.pop((root, inner), None)) is not None:
+                admit_writers(descriptor)
             self._lent.get(root, set()).discard(inner)
             if not self._lent.get(root):
                 self._lent.pop(root, None)
@@ -182,9 +203,10 @@ class Loans:
                     before = Signature.of(os.fstat(lent))
                     path = stored.path / inner  # The next version may have renamed it.
                     is_there = not stored.forgotten and path.lstat().st_ino == state.st_ino
-                    if not (self._is_open and is_there and before.same_file(Signature.of(state))):
+                    if not (self._is_open and is_there):
                         return
                     temporary.rename(path)
+                    relink(holdings.layout.data, state.st_ino, path)
                     put_newest(self._ctimes, Signature.of(os.fstat(lent)), before.ctime, _MAX_CTIMES)
                     holdings.files.reopen(stored)
                     if not inner:

@@ -185,7 +185,8 @@ class Packing:
             return False
         if stored.records != [record] or stored.predecessors or stored.gaps is not None:
             return False
-        return may_have_weights(record) and self._base_for(record) is not None
+        base = self._base_for(record) if may_have_weights(record) else None
+        return base is not None and base.root not in self._holdings.on_loan
 
     def _base_for(self, record: Record) -> StoredFile | None:
         """Return the file of the next save, if we have received it."""

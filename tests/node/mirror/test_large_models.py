@@ -119,26 +119,54 @@ async def test_loan_ends_after_a_crash(start, a, b):
     assert replica(b).stat().st_nlink == 1 and replica(b).read_bytes() == weights(0)
 
 
+@on(a=MIRROR, b=PLAYER)
+async def test_writer_waits_until_the_store_has_its_copy(start, a, b):
+    with patch.object(Loans, "end_all"):
+        await save(a, "model.safetensors", 0)
+        printed = Path((await b.peer.wait_for_checkpoint("models")).path)
+        os.utime(delivered(b))
+        with pytest.raises(BlockingIOError):
+            os.open(delivered(b), os.O_WRONLY | os.O_NONBLOCK)
+        await a.stop()
+    await trio.sleep(5)
+    os.close(os.open(delivered(b), os.O_WRONLY | os.O_TRUNC | os.O_NONBLOCK))
+    assert printed.read_bytes() == replica(b).read_bytes() == weights(0)
+
+
 @pytest.mark.parametrize("hides_the_write", [False, True])
-def test_write_to_a_lent_file_harms_no_version(tmp_path, hides_the_write):
+def test_write_to_a_lent_file_while_the_peer_is_down_harms_no_version(tmp_path, hides_the_write):
     @on(a=MIRROR, b=PLAYER)
     async def story(start, a, b):
         await save(a, "model.safetensors", 0)
         with patch.object(Loans, "end_all"):
             await save(a, "model.safetensors", 1)
-            before = delivered(b).stat()
-            assert before.st_nlink == 2
-            with delivered(b).open("r+b") as file:
-                file.seek(1000)
-                file.write(b"changed by a program")
-            if hides_the_write:
-                os.utime(delivered(b), ns=(before.st_atime_ns, before.st_mtime_ns))
+            await b.stop()
+        assert delivered(b).stat().st_nlink == 2
+        damage(delivered(b), hides_the_write)
+        await start(b)
         await trio.sleep(120)
         await a.stop()
         assert await has_version(b, 1, step=0) and await has_version(b, 2, step=1)
         assert b"changed by a program" in delivered(b).read_bytes()
 
     story(tmp_path)
+
+
+def damage(file, hides_the_write):
+    before = file.stat()
+    with file.open("r+b") as opened:
+        opened.seek(1000)
+        opened.write(b"changed by a program")
+    if hides_the_write:
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_silently_damaged_base_does_not_hold_up_the_next_save(start, a, b):
+    await save(a, "model.safetensors", 0)
+    damage(replica(b), hides_the_write=True)
+    await save(a, "model.safetensors", 1)
+    assert delivered(b).read_bytes() == weights(1)
 
 
 @on(a=MIRROR, b=MIRROR | PLAYER)
