@@ -18,6 +18,7 @@ from ringgossip.net.inbox import describe_failure
 from ringgossip.net.thread_pools import Workers
 from ringgossip.protocol.core import SendChunk
 from ringgossip.weights.codec_threads import MIN_CODEC_BYTES, CodecThreads
+from ringgossip.weights.scratch import scratch
 
 # Chunks read ahead while others are sent, since each read waits for a worker thread.
 _AHEAD = 4
@@ -38,7 +39,10 @@ class ChunkReader(OlderChunks, Protocol):
         """Return a stored delta of weights, unverified."""
 
     def read_pair(self, root: bytes, index: int, base: bytes, into: memoryview) -> memoryview | None:
-        """Fill `into` and return the delta base, both without hashing; None if that is not safe."""
+        """Fill `into` and return the delta base, both without hashing; None if that is not safe.
+
+        The result is valid until this thread calls again.
+        """
 
     def read_span(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with adjacent chunks; raises `StoreError`."""
@@ -105,7 +109,7 @@ class Outbox:
         body = Body(chunk, chunk.length)
         if self._closed:
             return b"", "its link has ended"
-        data = self._load_compressed(body, memoryview(bytearray(chunk.length)))
+        data = self._load_compressed(body, scratch("chunk", chunk.length))
         return bytes(data), body.problem
 
     def take(self) -> Body | None:

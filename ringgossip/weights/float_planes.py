@@ -25,6 +25,7 @@ _Array = NDArray[Any]
 _Bytes = bytes | memoryview
 
 _DENSE: Final = 2**32 - 1
+_SPARSE: Final = 20  # numbers for each that has changed
 _GAP_WIDTH: Final = 4
 _MIN_GROUP: Final = 4096  # Fewer numbers do not pay for Huffman tables of their own.
 
@@ -40,11 +41,16 @@ def write_alone(new: _Bytes, width: int) -> Iterator[bytes]:
 
 def write_changes(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
     """Encode the differences in their order."""
+    return _write_differences(_array(new, width) - _array(old, width))
+
+
+def write_if_sparse(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes] | None:
+    """Like `write_changes`; None unless so few numbers have changed that no other form can be smaller."""
     after = _array(new, width)
     before = _array(old, width)
     is_changed = after != before
-    if _is_dense(is_changed):
-        return _write_all(after - before)
+    if _SPARSE * numpy.count_nonzero(is_changed) > len(after):
+        return None
     positions = numpy.flatnonzero(is_changed)
     return _write_some(positions, after.take(positions) - before.take(positions))
 
@@ -60,19 +66,11 @@ def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
 
 def _write_differences(differences: _Array) -> Iterator[bytes]:
     is_changed = differences != 0
-    if _is_dense(is_changed):
-        return _write_all(differences)
+    # A Huffman code spends at least a bit on each number, also on an unchanged one.
+    if 2 * numpy.count_nonzero(is_changed) > len(differences):
+        return _write_numbers(_zigzag(differences), _DENSE.to_bytes(4, "little"))
     positions = numpy.flatnonzero(is_changed)
     return _write_some(positions, differences.take(positions))
-
-
-def _is_dense(is_changed: _Array) -> bool:
-    """A Huffman code spends at least a bit on each number, also on an unchanged one."""
-    return bool(2 * numpy.count_nonzero(is_changed) > len(is_changed))
-
-
-def _write_all(differences: _Array) -> Iterator[bytes]:
-    return _write_numbers(_zigzag(differences), _DENSE.to_bytes(4, "little"))
 
 
 def _write_some(positions: _Array, differences: _Array) -> Iterator[bytes]:

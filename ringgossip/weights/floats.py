@@ -146,6 +146,8 @@ def encode(
     layout = _layout_of(sample)
     if older is None:
         return None if layout is None else Encoded(pack(chunk, Mode.ALONE, layout), is_aligned=False)
+    if layout is not None and small_above >= 1 and (frame := _pack_if_sparse(chunk, older(0), layout)):
+        return Encoded(frame, is_aligned=True)
     shift = 0 if layout is None else (search or ShiftSearch()).find(chunk, older, layout)
     base = _window(older, shift, len(chunk))
     old_sample = _sample(base)
@@ -174,8 +176,24 @@ def pack(chunk: _Bytes, mode: Mode, layout: Layout, base: _Bytes = b"", shift: i
             pieces = float_planes.write_changes(layout.numbers(base), numbers, layout.width)
         case Mode.SMALL:
             pieces = float_planes.write_grouped(numbers, layout.numbers(base), layout.width)
-    header = HEADER.pack(_MAGIC, mode, *layout, shift, _check(base, shift))
-    edges = chunk[: layout.skip], chunk[layout.skip + len(numbers) :]
+    return _frame(chunk, HEADER.pack(_MAGIC, mode, *layout, shift, _check(base, shift)), layout, pieces)
+
+
+def _pack_if_sparse(chunk: memoryview, base: _Bytes, layout: Layout) -> bytes | None:
+    """Return the frame of a chunk in which few numbers have changed, which needs none of the samples."""
+    if len(base) != len(chunk):
+        return None
+    _load()
+    from ringgossip.weights import float_planes
+
+    pieces = float_planes.write_if_sparse(layout.numbers(chunk), layout.numbers(base), layout.width)
+    if pieces is None:
+        return None
+    return _frame(chunk, HEADER.pack(_MAGIC, Mode.FAST, *layout, 0, _NO_CHECK), layout, pieces)
+
+
+def _frame(chunk: _Bytes, header: bytes, layout: Layout, pieces: Iterable[bytes]) -> bytes:
+    edges = chunk[: layout.skip], chunk[layout.skip + len(layout.numbers(chunk)) :]
     return b"".join((header, *edges, *_compressed(pieces)))
 
 

@@ -6,7 +6,10 @@ and reads verified chunks instead. So damage without a trace in a file's times c
 
 import contextlib
 import os
+from collections.abc import Iterator
+from threading import Lock
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import chunk_length
 from ringgossip.errors import PeerMisbehaved, StoreError
@@ -16,7 +19,9 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.recently_hashed import shows_writes
 from ringgossip.weights import frames
+from ringgossip.weights.scratch import scratch
 
+_MAX_ROOTS = 256
 _WHOLE_FILES = (StoredFileKind.USER, StoredFileKind.CLONE, StoredFileKind.REPLICA, StoredFileKind.KEPT)
 
 
@@ -25,6 +30,8 @@ class WeightDeltas:
 
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
+        self._last_bases: dict[bytes, bytes] = {}  # by root: the content that last had a requested base
+        self._lock = Lock()
 
     def find(self, root: bytes, index: int, base: bytes) -> bytes | None:
         """Return a frame that was sent or received, or that follows from those of the history."""
@@ -45,17 +52,24 @@ class WeightDeltas:
     def _entries_with(self, root: bytes, index: int, base: bytes) -> list[Entry]:
         """Return the entries of earlier saves that have the chunk `base`."""
         holdings = self._holdings
-        if not holdings.history:
+        if not holdings.history.is_base(root):
             return []
         sent = holdings.history.sent_with(holdings.table.records_with(root), index, base)
         packed = (stored.entry for stored in self._files_with(root, index, base) if stored.entry is not None)
-        return [*sent, *packed]
+        return list(dict.fromkeys([*sent, *packed]))
 
-    def _files_with(self, root: bytes, index: int, base: bytes) -> list[StoredFile]:
-        table = self._holdings.table
-        others = table.other_versions(root)
-        bases = (other for other in others if self._holdings.manifests.has_chunk(other, index, base))
-        return [stored for other in bases for stored in table.stored_files(other)]
+    def _files_with(self, root: bytes, index: int, base: bytes) -> Iterator[StoredFile]:
+        """Yield the files of related contents that have the chunk `base`, the last one used first."""
+        for other in self._related(root):
+            if self._holdings.manifests.has_chunk(other, index, base):
+                with self._lock:
+                    put_newest(self._last_bases, root, other, _MAX_ROOTS)
+                yield from self._holdings.table.stored_files(other)
+
+    def _related(self, root: bytes) -> Iterator[bytes]:
+        if (last_base := self._last_bases.get(root)) is not None:
+            yield last_base  # Listing the others costs a tenth of what encoding a chunk does.
+        yield from self._holdings.table.other_versions(root)
 
     def keep(self, root: bytes, index: int, base: bytes, frame: bytes, is_verified: bool) -> bool:
         """Keep a frame of differences for later requests; return False for any other, or without room."""
@@ -64,7 +78,7 @@ class WeightDeltas:
     def read_pair(self, root: bytes, index: int, base: bytes, into: memoryview) -> memoryview | None:
         """Fill `into` with a chunk, and return its base; None if either has to be read with verification."""
         for older in self._files_with(root, index, base):
-            chunk = memoryview(bytearray(chunk_length(index, older.size, older.chunk_size)))
+            chunk = scratch("base", chunk_length(index, older.size, older.chunk_size))
             if self._read(older, index, chunk):
                 older.used_as_base = monotonic()
                 newer = self._holdings.table.stored_files(root)

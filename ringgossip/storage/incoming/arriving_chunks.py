@@ -9,6 +9,7 @@ from ringgossip.storage.files.disk import ChunkMissing
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.weights import encodings, floats, frames
+from ringgossip.weights.scratch import scratch
 
 _MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
 
@@ -109,7 +110,8 @@ def _older(holdings: Holdings, base: bytes, index: int) -> floats.Older | None:
     def read(distance: int) -> memoryview:
         if not 0 <= index + distance < manifest.chunk_count:
             return memoryview(b"")
-        chunk = memoryview(bytearray(chunk_length(index + distance, manifest.size, manifest.chunk_size)))
+        length = chunk_length(index + distance, manifest.size, manifest.chunk_size)
+        chunk = memoryview(bytearray(length)) if distance else scratch("base", length)
         holdings.reader.read(base, index + distance, chunk)
         return chunk
 
