@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import signal
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Generator
@@ -16,6 +17,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
+from ringgossip._base import disks
 from ringgossip.identity.authority import create_cluster, enroll
 from tests.helpers.cpu_times import CpuTimes
 
@@ -121,6 +123,26 @@ def pytest_collection_finish() -> None:
     """Freeze collected objects, so that the garbage collector does not visit them in every test."""
     gc.collect()
     gc.freeze()
+
+
+class _HalfEmptyDisks(disks.Disks):
+    """The disk of the temporary folder seems at most half full. Disks that tests mount stay as they are."""
+
+    def __init__(self) -> None:
+        self._total = super().usage(Path(tempfile.gettempdir())).total
+
+    def usage(self, path: Path) -> disks.Usage:
+        found = super().usage(path)
+        if found.total != self._total:
+            return found
+        return found._replace(used=min(found.used, found.free))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def half_empty_disk() -> Generator[None]:
+    """Keep other programs' files from making the peers of this process refuse games, or give up history."""
+    with disks.use(_HalfEmptyDisks()):
+        yield
 
 
 @pytest.fixture

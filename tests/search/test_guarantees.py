@@ -21,7 +21,6 @@ from ringgossip.storage.incoming.spares import Spares
 from tests.helpers.virtual.files import labels_in
 from tests.helpers.virtual.game_pairs import GAMES
 from tests.helpers.virtual.machine import Machine
-from tests.helpers.virtual.roomy_disks import roomy_disk  # noqa: F401
 from tests.helpers.virtual.scenarios import MODELS, Start, on
 from tests.helpers.virtual.virtual_time import next_tick
 from tests.helpers.waiting import until_async

@@ -10,7 +10,6 @@ from tests.helpers.virtual.files import labels_in
 from tests.helpers.virtual.game_pairs import GAMES, PAIR
 from tests.helpers.virtual.machine import Machine
 from tests.helpers.virtual.quiet import until_quiet
-from tests.helpers.virtual.roomy_disks import roomy_disk  # noqa: F401
 from tests.helpers.virtual.scenarios import Start, on
 
 pytestmark = pytest.mark.slow

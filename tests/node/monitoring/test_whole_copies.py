@@ -10,7 +10,6 @@ from ringgossip.storage.files import openers
 from ringgossip.storage.incoming import spares
 from tests.helpers.virtual.game_pairs import PAIR, warnings
 from tests.helpers.virtual.machine import Machine
-from tests.helpers.virtual.roomy_disks import roomy_disk  # noqa: F401
 from tests.helpers.virtual.scenarios import Start, on
 from tests.helpers.virtual.virtual_time import next_tick
 
