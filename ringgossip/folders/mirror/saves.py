@@ -70,10 +70,12 @@ class Saves:
         """Name -> reason, for the files of a save that cannot be sent yet."""
         return self._schedule.waiting
 
-    def is_due(self, name: str) -> bool:
-        """Return whether a file of a save is still to be published, and nothing keeps it on this machine."""
+    def is_pending(self, name: str) -> bool:
+        """Return whether a file is to be published as it is, once its save is complete."""
         unsent = self._unsent
-        return name in unsent.saves and unsent.is_due(name) and not unsent.was_refused(name)
+        if name not in unsent.saves or unsent.was_refused(name):
+            return False
+        return unsent.is_due(name) or unsent.awaits_other_shards(name)
 
     def scanned(self, ready: list[str], now: float, examined: Iterable[str] | None = None) -> list[SaveBatch]:
         """Process one scan, and return the batches to publish now.

@@ -88,7 +88,8 @@ class Schedule:
     def worth_a_preview(self, now: float) -> list[str]:
         """Return the large files of the waiting save that seem finished, and so may travel ahead of it."""
         seen = self._settling.seen
-        large = (name for name in self.waiting if seen[name].signature.size >= PREVIEW_FROM)
+        shards = filter(self._unsent.awaits_other_shards, self._settling.unfinished)
+        large = (name for name in chain(self.waiting, shards) if seen[name].signature.size >= PREVIEW_FROM)
         return [name for name in large if self._seems_finished(name, now) and not self._may_get_files(name)]
 
     def _seems_finished(self, name: str, now: float) -> bool:

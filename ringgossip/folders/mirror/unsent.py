@@ -6,6 +6,7 @@ If one file of a save is truncated, those that belong with it stay on this machi
 import math
 
 from ringgossip.folders.mirror.save import Save
+from ringgossip.folders.mirror.unfinished_models import shard_set
 from ringgossip.folders.sharing.settling import Settling
 
 
@@ -35,6 +36,11 @@ class Unsent:
         seen = self._settling.seen[name]
         is_kept = name in self.held or name in self._settling.unfinished
         return seen.done != seen.signature and not is_kept
+
+    def awaits_other_shards(self, name: str) -> bool:
+        """Return whether a file is a shard of the current save, and waits for the rest of its model."""
+        is_current = self.saves.get(name) is self.current
+        return is_current and name in self._settling.unfinished and shard_set(name) is not None
 
     def was_sent(self, name: str) -> bool:
         """Return whether a file was sent: it is published, and has not changed since."""

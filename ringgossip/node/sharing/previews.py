@@ -37,10 +37,10 @@ class FolderPreviews:
         """End the previews of files that were published, changed or held back, and begin new ones."""
         seen = attempts.settling.seen
         for name, signature in list(self._tried.items()):
-            is_due = saves.is_due(name)
-            if not is_due or seen[name].signature != signature:
+            is_pending = saves.is_pending(name)
+            if not is_pending or seen[name].signature != signature:
                 self._end(name)
-            if not is_due:
+            if not is_pending:
                 del self._tried[name]
         for name in saves.worth_a_preview(now):
             if name not in self._tried and len(self._tried) < MAX_PREVIEWS and _is_newer(name, attempts):

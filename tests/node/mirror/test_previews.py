@@ -250,3 +250,41 @@ async def test_truncated_archive_has_no_preview(start, a, b) -> None:
     write(a, "model-5.pt", b"PK\x03\x04" + weights(5))
     await trio.sleep(3)
     assert received(b) == 0
+
+
+SHARDS = ["policy/model-00001-of-00002.bin", "policy/model-00002-of-00002.bin"]
+
+
+async def finish_shards(trainer: Machine, step: int) -> None:
+    write(trainer, SHARDS[1], weights(f"second {step}"))
+    write(trainer, "policy/model.bin.index.json", b"{}")
+    await until_quiet(20)
+
+
+@pytest.mark.parametrize("overwrites", [False, True])
+def test_shard_travels_while_the_next_is_still_to_be_written(tmp_path: Path, overwrites: bool) -> None:
+    @on(a=TRAINER, b=READER)
+    async def story(start, a, b) -> None:
+        await until_quiet(20)
+        if overwrites:
+            write(a, SHARDS[0], weights("first 0"))
+            await finish_shards(a, 0)
+        before, shown = received(b), b.peer.artifacts()
+        write(a, SHARDS[0], weights("first 1"))
+        await trio.sleep(10)
+        assert (received(b) - before, b.peer.artifacts()) == (SIZE, shown)
+        await finish_shards(a, 1)
+        assert [delivered(b, name) for name in SHARDS] == [weights("first 1"), weights("second 1")]
+        assert received(b) - before < 2 * SIZE + 100 and not partials(b)
+
+    story(tmp_path)
+
+
+@on(a=TRAINER, b=READER)
+async def test_shard_of_a_killed_save_is_deleted_when_the_next_save_begins(start, a, b) -> None:
+    await begin_save(a, "step-1/model-00001-of-00002.bin")
+    assert len(partials(b)) == 1
+    await trio.sleep(90)
+    write(a, "step-2/model.bin")
+    await until_quiet(20)
+    assert (tree(b), partials(b)) == (["models/step-2/model.bin"], [])
