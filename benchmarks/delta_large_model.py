@@ -107,6 +107,9 @@ class Model:
                 where = self._random.integers(0, len(bits), len(bits) // 100)
                 bits[where] += self._random.choice([-1, 1], len(where)).astype(bits.dtype)
 
+    def to_bytes(self) -> bytes:
+        return b"".join(bits.data for bits in self._shards)
+
     def save(self, folder: Path, number: int) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         if self._setup.is_one_file:

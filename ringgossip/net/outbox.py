@@ -17,6 +17,7 @@ from ringgossip.net.compressed_chunks import CompressedChunks, OlderChunks
 from ringgossip.net.inbox import describe_failure
 from ringgossip.net.thread_pools import Workers
 from ringgossip.protocol.core import SendChunk
+from ringgossip.weights import floats
 from ringgossip.weights.codec_threads import MIN_CODEC_BYTES, CodecThreads
 from ringgossip.weights.scratch import scratch
 
@@ -34,6 +35,9 @@ class ChunkReader(OlderChunks, Protocol):
 
     def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
         """Fill `into` without hashing, for a peer; return False unless the file was just published."""
+
+    def has_delta(self, root: bytes, index: int, base: bytes) -> bool:
+        """Return whether a delta of weights is stored as it is sent. This one never blocks."""
 
     def find_delta(self, root: bytes, index: int, base: bytes) -> bytes | None:
         """Return a stored delta of weights, unverified."""
@@ -101,8 +105,11 @@ class Outbox:
     def encode_ahead(self, chunk: SendChunk) -> None:
         """Have another core encode a chunk of weights that a bulk connection is going to `read`."""
         is_weights = chunk.compress and chunk.tries_floats and chunk.length >= MIN_CODEC_BYTES
-        future = self._codec.submit(partial(self._encode, chunk)) if self._codec and is_weights else None
-        if future is not None:
+        if self._codec is None or not is_weights:
+            return
+        if chunk.small_above >= 1 and self._reader.has_delta(chunk.root, chunk.index, chunk.base):
+            return  # Reading it costs less than the handover.
+        if (future := self._codec.submit(partial(self._encode, chunk))) is not None:
             self._encoding[chunk] = future
 
     def _encode(self, chunk: SendChunk) -> tuple[bytes, str | None]:
@@ -197,11 +204,14 @@ class Outbox:
         is_trusted = is_delta_of_finished_file and self._compressed.is_first_request(chunk)
         if (cached := self._compressed.get(chunk)) is not None or not is_trusted:
             return cached
-        if (stored := self._reader.find_delta(chunk.root, chunk.index, chunk.base)) is not None:
-            return stored if len(stored) < chunk.length else None
+        stored = self._reader.find_delta(chunk.root, chunk.index, chunk.base)
+        if stored is not None and len(stored) >= chunk.length:
+            return None
+        if stored is not None and not floats.has_smaller_mode(stored, chunk.length, chunk.small_above):
+            return stored
         base = self._reader.read_pair(chunk.root, chunk.index, chunk.base, into)
         if base is None:
-            return None
+            return stored
         return self._compressed.make_unverified(chunk, into, base, self._reader) or into
 
     def give_back(self, body: Body) -> None:

@@ -55,7 +55,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.lending import lend
 from ringgossip.storage.holdings.recently_hashed import read_fresh
-from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.holdings.table import is_database, may_have_weights
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
 from ringgossip.storage.holdings.weight_deltas import WeightDeltas
 from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
@@ -75,6 +75,7 @@ from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.published.expanding import Expander
 from ringgossip.storage.published.moving import move_source, release_sources
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback
+from ringgossip.storage.published.private_copies import is_new_model
 from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.published.sources import Sources, is_given_up
 from ringgossip.storage.published.unsigned import Unsigned
@@ -149,7 +150,8 @@ class Store:
         )
         self.whole_copies = self._holdings.whole_copies
         unsigned = Unsigned(holdings=self._holdings, live=live)
-        self._publishing = Publishing(holdings=self._holdings, live=live, unsigned=unsigned)
+        self._deltas = deltas = WeightDeltas(self._holdings)
+        self._publishing = Publishing(holdings=self._holdings, live=live, unsigned=unsigned, deltas=deltas)
         self._expander = Expander(holdings=self._holdings, live=live, unsigned=unsigned)
         self.overlays = Overlays(holdings=self._holdings, live=live, expander=self._expander)
         self._is_open = False
@@ -235,7 +237,7 @@ class Store:
         self.deleted_sources = self._sources.sweep
         self.release_sources = partial(release_sources, self._holdings)
         self.read_fresh = partial(read_fresh, self._holdings)
-        deltas = WeightDeltas(self._holdings)
+        self.has_delta = self._holdings.frames.has
         self.find_delta = deltas.find
         self.keep_delta = deltas.keep
         self.read_pair = deltas.read_pair
@@ -353,7 +355,9 @@ class Store:
         if record.store == self.restored.store and not record.withdrawn:
             path = yield from self._publishing.persist(record, keep_predecessor)
             self._sources.published(record)
-            self.packing.published(record)
+            if may_have_weights(record) and is_new_model(record):
+                self._deltas.published(record)
+                self.packing.published(record)
             return path
         self._index.ask(lambda database: tables.put_record(database, record))
         return None

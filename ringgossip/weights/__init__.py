@@ -3,6 +3,7 @@
 | step | where |
 |---|---|
 | a chunk is subtracted from the reader's older one | `encodings.py`, `floats.py`, `float_planes.py` |
+| the author does that while it hashes the save | `save_encoder.py` |
 | several chunks of a link are encoded or decoded at once | `codec_threads.py` |
 | sender and receiver keep the *frame* that results | `frame_files.py` |
 | other workers get that frame, and the history stores it as its reverse | `frames.py` |

@@ -24,7 +24,8 @@ class CodecThreads:
     """
 
     def __init__(self) -> None:
-        self.size = min(usable_cores(), MAX_THREADS)
+        # One thread of a core may wait for the disk: to read its base, or for its turn to write.
+        self.size = min(2 * usable_cores(), MAX_THREADS)
         self._jobs: deque[Callable[[], None]] = deque()
         self._changed = Condition()
         self._running = 0

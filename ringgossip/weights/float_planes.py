@@ -34,17 +34,17 @@ _MIN_GROUP: Final = 4096  # Fewer numbers do not pay for Huffman tables of their
 # Each function yields pieces, which the caller compresses one by one.
 
 
-def write_alone(new: _Bytes, width: int) -> Iterator[bytes]:
+def write_alone(new: _Bytes, width: int) -> Iterator[_Bytes]:
     """Encode numbers without a base. Moving the sign to the lowest bit lets the exponent fill a byte."""
     return _write_numbers(_rotated(_array(new, width), 1))
 
 
-def write_changes(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
+def write_changes(new: _Bytes, old: _Bytes, width: int) -> Iterator[_Bytes]:
     """Encode the differences in their order."""
     return _write_differences(_array(new, width) - _array(old, width))
 
 
-def write_if_sparse(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes] | None:
+def write_if_sparse(new: _Bytes, old: _Bytes, width: int) -> Iterator[_Bytes] | None:
     """Like `write_changes`; None unless so few numbers have changed that no other form can be smaller."""
     after = _array(new, width)
     before = _array(old, width)
@@ -55,7 +55,7 @@ def write_if_sparse(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes] | N
     return _write_some(positions, after.take(positions) - before.take(positions))
 
 
-def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
+def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[_Bytes]:
     """Encode the differences by exponent."""
     base = _array(old, width)
     order, cuts = _by_exponent(base)
@@ -64,7 +64,7 @@ def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[bytes]:
         yield from _write_differences(differences[start:end])
 
 
-def _write_differences(differences: _Array) -> Iterator[bytes]:
+def _write_differences(differences: _Array) -> Iterator[_Bytes]:
     is_changed = differences != 0
     # A Huffman code spends at least a bit on each number, also on an unchanged one.
     if 2 * numpy.count_nonzero(is_changed) > len(differences):
@@ -73,18 +73,18 @@ def _write_differences(differences: _Array) -> Iterator[bytes]:
     return _write_some(positions, differences.take(positions))
 
 
-def _write_some(positions: _Array, differences: _Array) -> Iterator[bytes]:
+def _write_some(positions: _Array, differences: _Array) -> Iterator[_Bytes]:
     gaps = positions.astype("<u4")
     gaps[1:] -= gaps[:-1] + 1
     yield from _write_numbers(gaps, len(positions).to_bytes(4, "little"))
     yield from _write_numbers(_zigzag(differences))
 
 
-def _write_numbers(numbers: _Array, prefix: bytes = b"") -> Iterator[bytes]:
+def _write_numbers(numbers: _Array, prefix: bytes = b"") -> Iterator[_Bytes]:
     count = (int(numbers.max(initial=0)).bit_length() + 7) // 8
     yield prefix + bytes([count])
     for plane in range(count):
-        yield (numbers >> 8 * plane if plane else numbers).astype("u1").tobytes()
+        yield (numbers >> 8 * plane if plane else numbers).astype("u1").data
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -137,12 +137,17 @@ class Planes:
         planes = self._take(1)[0]
         if planes > width:
             raise PeerMisbehaved("sent numbers that are too wide")
-        numbers = numpy.zeros(count, f"<u{width}")
-        for plane in range(planes):
-            digits = numpy.frombuffer(self._take(count), "u1").astype(numbers.dtype)
+        if not planes:
+            return numpy.zeros(count, f"<u{width}")
+        numbers = self._plane(count, width)
+        for plane in range(1, planes):
+            digits = self._plane(count, width)
             digits <<= 8 * plane
             numbers |= digits
         return numbers
+
+    def _plane(self, count: int, width: int) -> _Array:
+        return numpy.frombuffer(self._take(count), "u1").astype(f"<u{width}")
 
     def _take(self, length: int) -> memoryview:
         if length > len(self._rest):
@@ -178,9 +183,11 @@ def _zigzag(differences: _Array) -> _Array:
 
 
 def _unzigzag(coded: _Array) -> _Array:
-    differences: _Array = coded >> 1
-    differences ^= -(coded & 1)
-    return differences
+    """Undo `_zigzag`, in place."""
+    signs = coded & 1
+    coded >>= 1
+    coded ^= numpy.negative(signs, out=signs)
+    return coded
 
 
 def _by_exponent(old: _Array) -> tuple[_Array, list[int]]:

@@ -40,6 +40,7 @@ _MIN_LENGTH: Final = 4096
 _PIECES: Final = 16  # of a sample, which is spread evenly over its chunk
 _PIECE_BYTES: Final = 1024
 _LANE_SAMPLE: Final = 512  # bytes of each lane whose distinct values are counted
+_ALL_BYTES: Final = bytes(range(256))
 _MIN_DROP: Final = 40  # Of 512 noisy bytes, 220 are distinct; of the high bytes of fp16, under 120.
 # Shares of equal high bytes. Unrelated weights have about a fifth.
 _RELATED: Final = 0.5
@@ -161,6 +162,22 @@ def encode(
     return Encoded(pack(chunk, mode, layout, base, shift), _is_aligned(sample, old_sample, layout))
 
 
+def encode_if_sparse(chunk: memoryview, base: _Bytes) -> bytes | None:
+    """Return the frame that `encode` makes if few numbers have changed in place; otherwise None."""
+    layout = _layout_of(_sample(chunk)) if len(chunk) >= _MIN_LENGTH else None
+    return None if layout is None else _pack_if_sparse(chunk, base, layout)
+
+
+def has_smaller_mode(frame: _Bytes, length: int, small_above: float) -> bool:
+    """Return whether `encode` would prefer `Mode.SMALL` to this frame of a chunk with `length` bytes."""
+    _, mode, width, _, _, _ = HEADER.unpack_from(frame)
+    return mode == Mode.FAST and width > 1 and _is_large(len(frame) / length, width, small_above)
+
+
+def _is_large(share: float, width: int, small_above: float) -> bool:
+    return small_above < 1 and share > small_above * 2 / width
+
+
 def pack(chunk: _Bytes, mode: Mode, layout: Layout, base: _Bytes = b"", shift: int = 0) -> bytes:
     """Return the frame of a chunk. `base` is as long: the bytes of the older version from `shift` on."""
     _load()
@@ -192,12 +209,12 @@ def _pack_if_sparse(chunk: memoryview, base: _Bytes, layout: Layout) -> bytes | 
     return _frame(chunk, HEADER.pack(_MAGIC, Mode.FAST, *layout, 0, _NO_CHECK), layout, pieces)
 
 
-def _frame(chunk: _Bytes, header: bytes, layout: Layout, pieces: Iterable[bytes]) -> bytes:
+def _frame(chunk: _Bytes, header: bytes, layout: Layout, pieces: Iterable[_Bytes]) -> bytes:
     edges = chunk[: layout.skip], chunk[layout.skip + len(layout.numbers(chunk)) :]
     return b"".join((header, *edges, *_compressed(pieces)))
 
 
-def _compressed(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _compressed(pieces: Iterable[_Bytes]) -> Iterator[bytes]:
     compressor = zstd.ZstdCompressor(options=_HUFFMAN)
     for piece in pieces:
         if len(piece) < _MIN_BLOCK:
@@ -215,7 +232,7 @@ def _mode_for(sample: bytes, old_sample: bytes, layout: Layout, small_above: flo
     size = len(pack(sample, Mode.FAST, layout, old_sample))
     if not is_related and len(pack(sample, Mode.ALONE, layout)) <= size:
         return Mode.ALONE
-    if has_choice and size > small_above * len(sample) * 2 / layout.width:
+    if has_choice and _is_large(size / len(sample), layout.width, small_above):
         return Mode.SMALL
     return Mode.FAST
 
@@ -230,13 +247,18 @@ def _sample(data: _Bytes) -> bytes:
 def _layout_of(sample: bytes) -> Layout | None:
     """Find the high bytes: they have far fewer distinct values than the noisy bytes before them."""
     stride = 4 * max(1, len(sample) // (4 * _LANE_SAMPLE))
-    distinct = [len(set(sample[lane::stride])) for lane in range(4)]
+    distinct = [_count_distinct(sample[lane::stride]) for lane in range(4)]
     drops = [distinct[lane - 1] - distinct[lane] for lane in range(4)]
     high = drops.index(max(drops))
     if drops[high] < _MIN_DROP:
         return None
     width = 2 if 2 * drops[high - 2] > drops[high] else 4
     return Layout(width, skip=(high + 1) % width)
+
+
+def _count_distinct(data: bytes) -> int:
+    """Return `len(set(data))`, in a tenth of the time. Other threads wait for the GIL meanwhile."""
+    return len(_ALL_BYTES) - len(_ALL_BYTES.translate(None, delete=data))
 
 
 def _likeness(one: bytes, other: bytes) -> float:

@@ -67,6 +67,11 @@ class FrameFiles:
         """The bytes on disk. Never blocks."""
         return sum(file.size for file in list(self._files.values()))
 
+    def has(self, root: bytes, index: int, base: bytes) -> bool:
+        """Return whether `get` is likely to find a frame. Never blocks."""
+        file = self._files.get(root)
+        return file is not None and (index, base) in file.positions
+
     def get(self, root: bytes, index: int, base: bytes, *, only_verified: bool = False) -> bytes | None:
         """Return the frame that makes a chunk from the one with the hash `base`."""
         file = self._files.get(root)
@@ -107,6 +112,14 @@ class FrameFiles:
                 self._delete(next(iter(self._files)))
             return True
         return False
+
+    def rename(self, old: bytes, root: bytes) -> None:
+        """Let the frames that were kept under another key, if any, replace those of a content."""
+        with self._lock:
+            if (file := self._files.pop(old, None)) is not None:
+                self._delete(root)
+                file.used_at = monotonic()
+                self._files[root] = file
 
     def stored_in_history(self, root: bytes) -> None:
         """Note that the history has taken a content's frames, and serves those that it could store."""

@@ -14,8 +14,9 @@ from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.protocol.core import SendChunk
+from ringgossip.weights import floats
 from ringgossip.weights.floats import Mode
-from tests.helpers.floats import mode_of, versions
+from tests.helpers.floats import mode_of, trained, versions
 
 MIB = 2**20
 ZSTD = SendChunk(bytes(16), 1, bytes(32), 0, MIB, compress=True, base=b"b" * 32)
@@ -112,6 +113,26 @@ def test_requests_at_one_moment_share_an_encoding() -> None:
     with ThreadPoolExecutor(8) as threads:
         bodies = set(threads.map(lambda _: bytes(outbox.read(Body(FLOATS, MIB), memoryview(b""))), range(8)))
     assert reads == [0] and list(map(mode_of, bodies)) == [Mode.SMALL]
+
+
+@pytest.mark.parametrize(
+    ("small_above", "has_base", "mode"),
+    [(1.0, True, Mode.FAST), (0.0, True, Mode.SMALL), (0.0, False, Mode.FAST)],
+)
+def test_stored_delta_is_encoded_again_only_for_a_link_that_gains(small_above, has_base, mode) -> None:
+    old, new = trained(0, MIB), trained(1, MIB)
+
+    class Reader(Older):
+        def find_delta(self, *_) -> bytes | None:
+            return floats.encode_if_sparse(memoryview(new), old)
+
+        def read_pair(self, root: bytes, index: int, base: bytes, into: memoryview) -> memoryview | None:
+            into[:] = new
+            return memoryview(old) if has_base else None
+
+    outbox = Outbox(Reader(old), None, BufferPool(MIB), lambda: None, CompressedChunks())
+    body = Body(replace(FLOATS, small_above=small_above), MIB)
+    assert mode_of(bytes(outbox.read(body, memoryview(bytearray(MIB))))) is mode
 
 
 def test_span_that_only_looks_encoded_is_not_taken_for_its_first_chunk() -> None:

@@ -27,7 +27,7 @@ from ringgossip.folders.commits import FileState
 from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.node.commits.listing import folder_state
 from ringgossip.node.sharing.selection import excluded_inside
-from ringgossip.storage.files.disk import clone, copy_range, set_mtime, sync_folder
+from ringgossip.storage.files.disk import clone, copy_for_sync, set_mtime, sync_folder
 from ringgossip.storage.files.folders import remove_all, scan
 from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.files.openers import has_writer
@@ -137,7 +137,7 @@ class CommitCopies:
                     os.ftruncate(copy, before.size)
                 else:
                     self._require_room(before.size, spare)
-                    copy_range(fd, 0, before.size, copy, 0)
+                    copy_for_sync(fd, before.size, copy)
                 after = Signature.of(os.fstat(fd))
             if after.same_file(before) or after.has_grown_from(before):
                 set_mtime(target, before.mtime)

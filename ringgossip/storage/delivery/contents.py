@@ -19,6 +19,7 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, Files
 from ringgossip.storage.files import folders, sqlite_files
 from ringgossip.storage.files.disk import (
+    WRITE_BEHIND_BYTES,
     AnyFile,
     Signature,
     begin_to_write,
@@ -30,7 +31,7 @@ from ringgossip.storage.files.disk import (
     set_room_aside,
     write_back_in_steps,
 )
-from ringgossip.storage.files.hashing import WRITE_BEHIND_BYTES, also_writing, hash_file
+from ringgossip.storage.files.hashing import also_writing, hash_file
 from ringgossip.storage.files.letter_case import require_distinct_entries
 from ringgossip.storage.files.openers import is_local
 from ringgossip.storage.files.secret_scopes import Area

@@ -10,7 +10,7 @@ import fcntl
 import os
 import sys
 import time
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
@@ -29,6 +29,7 @@ from ringgossip.storage.files.openers import is_fuse, is_on_local_disk
 
 _POOL_BYTES: Final = 100 * 10**12  # Users' listings of RunPod's volumes show 479 TB to 2.3 PB.
 _DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
+WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
 _LAG_POLLS: Final = 500
 _LAG_POLL_SECONDS: Final = 0.002
 _FICLONE: Final = 0x40049409
@@ -369,6 +370,15 @@ def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile
         if count < len(piece):
             return
         source_offset, target_offset, length = source_offset + count, target_offset + count, length - count
+
+
+def copy_for_sync(source: int, size: int, target: int, check: Callable[[], None] = lambda: None) -> None:
+    """Copy the start of a file while the disk writes the copy. `check` may raise between the pieces."""
+    for offset in range(0, size, WRITE_BEHIND_BYTES):
+        check()
+        if offset:
+            begin_to_write(target)
+        copy_range(source, offset, min(WRITE_BEHIND_BYTES, size - offset), target, offset)
 
 
 def clone(source: int, target: int) -> bool:

@@ -9,15 +9,16 @@ from threading import Lock, Thread
 from typing import Final, Self
 
 from ringgossip._base.cores import usable_cores
+from ringgossip.content.chunk_spans import split_span
 from ringgossip.content.chunks import HASH_BYTES, check_chunk_size, chunk_count, hash_chunks, truncated
-from ringgossip.storage.files.disk import begin_to_write, write_at
+from ringgossip.storage.files.disk import WRITE_BEHIND_BYTES, begin_to_write, write_at
 
 _PIECE_BYTES: Final = 1 << 20  # Stays in a core's cache between the read and the hash.
 _BYTES_PER_THREAD: Final = 4 << 20  # An estimate: less does not repay a thread and its buffer.
 _MAX_THREADS: Final = 8  # An estimate: together they are faster than a disk.
-WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
 
 ReadAt = Callable[[memoryview, int], int]  # like `disk.read_at`; called from several threads
+OnChunk = Callable[[int, memoryview, bytes], None]  # gets a chunk's index, bytes and hash; likewise
 
 
 class Hashing:
@@ -26,7 +27,10 @@ class Hashing:
     No read outlasts the block, so the caller may then close the file.
     """
 
-    def __init__(self, read: ReadAt, size: int, chunk_size: int, start: int = 0) -> None:
+    def __init__(
+        self, read: ReadAt, size: int, chunk_size: int, start: int = 0, on_chunk: OnChunk | None = None
+    ) -> None:
+        self._on_chunk = on_chunk
         self._read = read
         self._size = size
         self._chunk_size = check_chunk_size(chunk_size)
@@ -96,7 +100,15 @@ class Hashing:
             hashes = hash_chunks(piece, self._chunk_size)
             at = offset // self._chunk_size * HASH_BYTES
             self._hashes[at : at + len(hashes)] = hashes
+            if self._on_chunk is not None:
+                self._report_chunks(self._on_chunk, offset, piece, hashes)
             yield offset + count
+
+    def _report_chunks(self, on_chunk: OnChunk, offset: int, piece: memoryview, hashes: bytes) -> None:
+        first = (self._start + offset) // self._chunk_size
+        for index, chunk in split_span(first, piece, self._chunk_size):
+            at = (index - first) * HASH_BYTES
+            on_chunk(index, chunk, hashes[at : at + HASH_BYTES])
 
 
 def also_writing(read: ReadAt, copy: int) -> ReadAt:

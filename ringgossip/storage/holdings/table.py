@@ -40,10 +40,15 @@ def _series_of(record: Record) -> ArtifactKey | None:
     return record.key._replace(name=name) if numbers else None
 
 
+def lineage_name(name: str) -> str:
+    """Return what a file's counterparts in the other checkpoints share, such as those of one rank."""
+    inside = name.removeprefix(numbering_of(name).checkpoint)
+    return f"{possible_series(name)}\0{inside}"
+
+
 def lineage_of(record: Record) -> ArtifactKey:
-    """Return the key shared by a file's counterparts in the other checkpoints, such as those of one rank."""
-    inside = record.name.removeprefix(numbering_of(record.name).checkpoint)
-    return record.key._replace(name=f"{possible_series(record.name)}\0{inside}")
+    """Return the key shared by one author's versions with the same `lineage_name`."""
+    return record.key._replace(name=lineage_name(record.name))
 
 
 def may_have_weights(record: Record) -> bool:

@@ -6,22 +6,28 @@ and reads verified chunks instead. So damage without a trace in a file's times c
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 from threading import Lock
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import chunk_length
+from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved, StoreError
+from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import Signature, read_at
 from ringgossip.storage.files.history_entries import Entry
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.recently_hashed import shows_writes
+from ringgossip.storage.holdings.table import lineage_name
 from ringgossip.weights import frames
+from ringgossip.weights.save_encoder import SaveEncoder
 from ringgossip.weights.scratch import scratch
 
 _MAX_ROOTS = 256
+_MAX_LINEAGES = 4096
 _WHOLE_FILES = (StoredFileKind.USER, StoredFileKind.CLONE, StoredFileKind.REPLICA, StoredFileKind.KEPT)
 
 
@@ -31,7 +37,24 @@ class WeightDeltas:
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
         self._last_bases: dict[bytes, bytes] = {}  # by root: the content that last had a requested base
+        self._last_saves: dict[tuple[str, str], bytes] = {}  # roots of ours, by kind and lineage
         self._lock = Lock()
+
+    def published(self, record: Record) -> None:
+        """Note a new model of ours, as the base of the next save."""
+        with self._lock:
+            put_newest(self._last_saves, (record.kind, lineage_name(record.name)), record.root, _MAX_LINEAGES)
+
+    def encoder(self, rules: Kind, name: str) -> SaveEncoder | None:
+        """Return an encoder for the next save with this name; None if we have published none like it."""
+        root = self._last_saves.get((rules.name, lineage_name(name)))
+        base = None if root is None else self._holdings.manifests.get(root)
+        if base is None or base.chunk_size != rules.chunk_size:
+            return None
+        return SaveEncoder(base, partial(self._read_base, base.root), self._holdings.frames)
+
+    def _read_base(self, root: bytes, index: int) -> memoryview | None:
+        return self._first_readable(self._holdings.table.stored_files(root), index)
 
     def find(self, root: bytes, index: int, base: bytes) -> bytes | None:
         """Return a frame that was sent or received, or that follows from those of the history."""
@@ -77,12 +100,19 @@ class WeightDeltas:
 
     def read_pair(self, root: bytes, index: int, base: bytes, into: memoryview) -> memoryview | None:
         """Fill `into` with a chunk, and return its base; None if either has to be read with verification."""
-        for older in self._files_with(root, index, base):
-            chunk = scratch("base", chunk_length(index, older.size, older.chunk_size))
-            if self._read(older, index, chunk):
-                older.used_as_base = monotonic()
-                newer = self._holdings.table.stored_files(root)
-                return chunk if any(self._read(stored, index, into) for stored in newer) else None
+        older = self._first_readable(self._files_with(root, index, base), index)
+        newer = self._holdings.table.stored_files(root)
+        if older is None or not any(self._read(stored, index, into) for stored in newer):
+            return None
+        return older
+
+    def _first_readable(self, bases: Iterable[StoredFile], index: int) -> memoryview | None:
+        """Return a chunk from the first of these files that needs no hashing, in this thread's buffer."""
+        for stored in bases:
+            chunk = scratch("base", chunk_length(index, stored.size, stored.chunk_size))
+            if self._read(stored, index, chunk):
+                stored.used_as_base = monotonic()
+                return chunk
         return None
 
     def _read(self, stored: StoredFile, index: int, view: memoryview) -> bool:

@@ -36,6 +36,7 @@ from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, 
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned, clear
 from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
+from ringgossip.weights.save_encoder import SaveEncoder
 
 _SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more than reading the file.
 
@@ -63,6 +64,7 @@ class FileReader:
         progress: ProgressCallback | None,
         inside: Path | None,
         reading: Reading,
+        encoder: SaveEncoder | None,
     ) -> SourceRead:
         """Read a file, unless it is known to be unchanged."""
         fd, before = open_source(path, inside)
@@ -79,7 +81,7 @@ class FileReader:
             if is_being_written and reading.finished not in (None, (before.size, before.mtime)):
                 raise Unfinished(f"{path} is being saved again")
             evidence = Evidence.TIMES if is_being_written else Evidence.HASHES
-            stored, inspection = self.hash(rules, path, fd, handle, before, progress)
+            stored, inspection = self.hash(rules, path, fd, handle, before, progress, encoder)
             if is_settled and is_being_written is False:
                 mark_fresh(stored)
             row = self._rows.remember(rules, path, to_store(before, evidence), stored, inspection)
@@ -144,6 +146,7 @@ class FileReader:
         handle: Handle[int],
         before: Signature,
         progress: ProgressCallback | None,
+        encoder: SaveEncoder | None = None,
     ) -> tuple[StoredFile, Inspection]:
         """Check and hash an open file, and take over its handle. Raises `ArtifactRefused` if it changes."""
         cloned = self._clone(fd, before.size)
@@ -151,7 +154,8 @@ class FileReader:
             readable = fd if cloned is None else cloned[1]
             if before.size >= _SMALL and hasattr(os, "posix_fadvise"):  # not on macOS
                 os.posix_fadvise(readable, 0, 0, os.POSIX_FADV_SEQUENTIAL)
-            with Hashing(partial(read_at, readable), before.size, rules.chunk_size) as hashing:
+            on_chunk = None if encoder is None else encoder.add
+            with Hashing(partial(read_at, readable), before.size, rules.chunk_size, 0, on_chunk) as hashing:
                 inspection = inspect_source(rules.name, path)  # A zip's CRCs take longer than its hashes.
                 hashes = hashing.result(partial(report_hashed, progress, before.size))
             try:
@@ -164,6 +168,8 @@ class FileReader:
                 )
             manifest = Manifest(before.size, rules.chunk_size, hashes)
             self._holdings.manifests.store(manifest)
+            if encoder is not None:
+                encoder.finish(manifest.root)
         except BaseException:
             if cloned is not None:
                 os.close(cloned[1])

@@ -25,7 +25,7 @@ from ringgossip.storage.files.folders import (
     combine_signatures,
     list_source,
 )
-from ringgossip.storage.files.hashing import Hashing
+from ringgossip.storage.files.hashing import Hashing, OnChunk
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.secret_scopes import Area
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
@@ -36,6 +36,7 @@ from ringgossip.storage.published.opening import locate_inside, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, report_hashed
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
+from ringgossip.weights.save_encoder import SaveEncoder
 
 _MAX_FILES_CHECKED: Final = 1024  # for writers; a folder with more is a data set
 
@@ -56,6 +57,7 @@ class FolderReader:
         progress: ProgressCallback | None,
         inside: Path | None,
         excluded: InnerExclusions,
+        encoder: SaveEncoder | None,
     ) -> SourceRead:
         """Read the files of a folder that have changed since its last publication."""
         if rules.live:
@@ -73,12 +75,15 @@ class FolderReader:
             shows_writes = _shows_writes(top, listing, signatures)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             with contextlib.closing(FolderFiles(top, listing)) as files:
-                manifest = Manifest(listing.size, rules.chunk_size, hash_folder(files, unchanged, progress))
+                hashes = hash_folder(files, unchanged, progress, None if encoder is None else encoder.add)
+                manifest = Manifest(listing.size, rules.chunk_size, hashes)
                 if list_files() != (listing, signatures):
                     raise ArtifactRefused(
                         f"{top} changed while it was read: publish it when its writer is done"
                     )
                 self._holdings.manifests.store(manifest)
+                if encoder is not None:
+                    encoder.finish(manifest.root)
                 packed = b"".join(signature.pack() for signature in signatures)
                 self._holdings.index.call(
                     lambda database: tables.put_folder(database, manifest.root, listing.packed, packed)
@@ -141,14 +146,17 @@ def _shows_writes(top: Path, listing: Listing, signatures: list[Signature]) -> b
 
 
 def hash_folder(
-    files: FolderFiles, known: Mapping[str, bytes], progress: ProgressCallback | None = None
+    files: FolderFiles,
+    known: Mapping[str, bytes],
+    progress: ProgressCallback | None = None,
+    on_chunk: OnChunk | None = None,
 ) -> bytes:
     """Return the concatenated hashes of all chunks, without reading the whole chunks of `known` files."""
     listing = files.listing
     done = 0
 
     def hash_range(start: int, length: int) -> bytes:
-        with Hashing(files.read_at, length, listing.chunk_size, start) as hashing:
+        with Hashing(files.read_at, length, listing.chunk_size, start, on_chunk) as hashing:
             return hashing.result(partial(report_hashed, progress, listing.size))
 
     hashes = []

@@ -42,6 +42,7 @@ from ringgossip.storage.files.secret_scopes import area_of
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.weight_deltas import WeightDeltas
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.tables import SourceRow
 from ringgossip.storage.published.databases import DatabaseReader
@@ -61,7 +62,10 @@ from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 class Publishing:
     """Chooses the reader of a source, and stores the resulting version. Thread-safe."""
 
-    def __init__(self, *, holdings: Holdings, live: LiveDatabases, unsigned: Unsigned) -> None:
+    def __init__(
+        self, *, holdings: Holdings, live: LiveDatabases, unsigned: Unsigned, deltas: WeightDeltas
+    ) -> None:
+        self._deltas = deltas
         self._holdings = holdings
         self._live = live
         self._unsigned = unsigned
@@ -107,7 +111,8 @@ class Publishing:
             require_inode(path, reading.inode)
             if is_folder_name(name):
                 area = area_of(kind, name, path)
-                taken = self._folders.read(rules, readable, area, progress, inside, reading.excluded)
+                encoder = self._deltas.encoder(rules, name)
+                taken = self._folders.read(rules, readable, area, progress, inside, reading.excluded, encoder)
             elif reading.link_to:
                 taken = self._files.read_link(rules, path, reading.link_to)
             elif marked_folder(name):
@@ -122,7 +127,8 @@ class Publishing:
             elif reading.as_far_as_written:
                 taken = self._files.read_log(rules, path, inside)
             else:
-                taken = self._files.read(rules, readable, progress, inside, reading)
+                encoder = self._deltas.encoder(rules, name)
+                taken = self._files.read(rules, readable, progress, inside, reading, encoder)
             copies = self.private_copies
             is_overwritten = copies.is_overwritten(taken.stored, has_changed_in_place=taken.overwritten)
             taken = taken._replace(overwritten=is_overwritten)

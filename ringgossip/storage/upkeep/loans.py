@@ -15,7 +15,6 @@ import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,13 +31,12 @@ from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.files.disk import (
     Signature,
     clone,
-    read_at,
+    copy_for_sync,
     remove,
     set_mtime,
     set_room_aside,
     sync_folder,
 )
-from ringgossip.storage.files.hashing import ReadAt, also_writing, hash_file
 from ringgossip.storage.files.openers import admit_writers, has_waiting_writer, hold_off_writers
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings import Holdings
@@ -155,6 +153,11 @@ class Loans:
         with self._holdings.renaming:
             return loan in self._leases and has_waiting_writer(self._leases[loan])
 
+    def _has_kept_writers_out(self, loan: tuple[bytes, str]) -> bool:
+        """Return whether a file has had our lease since it was lent, and no program has asked to write."""
+        with self._holdings.renaming:
+            return loan in self._leases and not has_waiting_writer(self._leases[loan])
+
     def _restore(self) -> None:
         self._is_restored = True
         found = list(self._linked_files())
@@ -193,12 +196,10 @@ class Loans:
         temporary = holdings.history.temporary_path()
         try:
             with open_fd(stored.path / inner, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW) as lent:
-                if not self._copy(lent, temporary, state, stored.chunk_size).startswith(
-                    self._hashes_of(stored, inner)
-                ):
-                    stored.unverified().unsure = True  # The scrubber then reports the damage.
+                self._copy(lent, temporary, state)
+                if not self._has_kept_writers_out((stored.root, inner)):
+                    stored.unverified().unsure = True  # The scrubber hashes it, and reports any damage.
                     holdings.table.add_unsure(stored)
-                    return
                 with holdings.reader.touching([stored]), stored.rewriting:
                     before = Signature.of(os.fstat(lent))
                     path = stored.path / inner  # The next version may have renamed it.
@@ -215,27 +216,25 @@ class Loans:
         finally:
             remove(temporary)
 
-    def _copy(self, source: int, target: Path, state: os.stat_result, chunk_size: int) -> bytes:
-        """Make a durable copy, and return the hashes of its chunks."""
+    def _copy(self, source: int, target: Path, state: os.stat_result) -> None:
+        """Make a durable copy."""
         size = state.st_size
         with open_fd(target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666) as copy:
-            if clone(source, copy):
-                read: ReadAt = partial(self._read, copy)
-            elif self._space.room() >= size:
-                set_room_aside(copy, size)
-                read = also_writing(partial(self._read, source), copy)
-            else:
-                self._space.request(size)
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            hashes = hash_file(read, size, chunk_size)
+            if not clone(source, copy):
+                self._copy_bytes(source, copy, size)
             set_mtime(copy, state.st_mtime_ns)
             sync_file(copy)
-        return hashes
 
-    def _read(self, fd: int, view: memoryview, offset: int) -> int:
+    def _copy_bytes(self, source: int, copy: int, size: int) -> None:
+        if self._space.room() < size:
+            self._space.request(size)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        set_room_aside(copy, size)
+        copy_for_sync(source, size, copy, self._require_open)
+
+    def _require_open(self) -> None:
         if not self._is_open:
             raise StoreError("the peer is stopping")
-        return read_at(fd, view, offset)
 
 
 def _large_files(stored: StoredFile) -> list[str]:

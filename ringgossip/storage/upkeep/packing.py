@@ -58,7 +58,6 @@ from ringgossip.storage.holdings.lending import lent_files
 from ringgossip.storage.holdings.table import may_have_weights
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
-from ringgossip.storage.published.private_copies import is_new_model
 from ringgossip.weights import encodings, frames
 from ringgossip.weights.floats import ShiftSearch
 
@@ -108,9 +107,7 @@ class Packing:
     # --- choosing the work ------------------------------------------------------------------------
 
     def published(self, record: Record) -> None:
-        """Note a version of ours. The save before it becomes an entry, for workers that miss this one."""
-        if not (may_have_weights(record) and is_new_model(record)):
-            return
+        """Note a new model of ours. The save before it becomes an entry, for workers that miss this one."""
         if (earlier := self._table.neighbour(record, later=False)) is not None:
             put_newest(self._replaced, earlier, record, _MAX_WAITING)
 

@@ -11,8 +11,9 @@ import trio
 
 from ringgossip.storage.upkeep import loans
 from ringgossip.storage.upkeep.loans import Loans
-from ringgossip.weights import encodings
-from tests.helpers.floats import trained
+from ringgossip.storage.upkeep.packing import Packing
+from ringgossip.weights import floats
+from tests.helpers.floats import mode_of, trained
 from tests.helpers.mirrors.training import MIRROR, PLAYER
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.quiet import until_quiet
@@ -44,6 +45,7 @@ async def save(trainer, name, step):
     if name.startswith("checkpoint-"):
         path.with_name("trainer_state.json").write_text("{}")
         virtual_time.touch(path.with_name("trainer_state.json"))
+    await virtual_time.next_tick()  # Only an older file is read without hashing.
     await trio.sleep(7)
     await until_quiet(18)
     await trio.sleep(20)  # for the history
@@ -57,19 +59,44 @@ def replica(worker, name="model.safetensors"):
     return worker.data / "replicas/models/a" / name
 
 
+def received(worker):
+    return worker.peer.status()["counters"]["chunk_bytes_received"]
+
+
 async def has_version(worker, sequence, step):
     found = await worker.peer.wait_for("models", "model.safetensors", version=sequence)
     return Path(found.path).read_bytes() == weights(step)
 
 
 def counting_encodings(counts):
-    encode = encodings.encode
+    frame = floats._frame
 
-    def counted(chunk, older, *rest):
-        counts["deltas" if older else "alone"] += len(chunk) == 1 << 20
-        return encode(chunk, older, *rest)
+    def counted(chunk, header, *rest):
+        counts["alone" if mode_of(header) is floats.Mode.ALONE else "deltas"] += len(chunk) == 1 << 20
+        return frame(chunk, header, *rest)
 
-    return patch.object(encodings, "encode", counted)
+    return patch.object(floats, "_frame", counted)
+
+
+@pytest.mark.parametrize(
+    "name", ["model.safetensors", "step-{}/model.safetensors", "checkpoint-{}/model.safetensors"]
+)
+def test_author_encodes_a_save_while_it_hashes_it(tmp_path, name):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start, a, b):
+        await save(a, name.format(0), 0)
+        first_copy = received(b)
+        await b.stop()
+        counts = Counter()
+        with counting_encodings(counts), patch.object(Packing, "step", return_value=False):
+            await save(a, name.format(1), 1)
+            assert counts == {"deltas": CHUNKS}
+            await start(b)
+            await until_quiet(18)
+        assert counts == {"deltas": CHUNKS} and delivered(b, name.format(1)).read_bytes() == weights(1)
+        assert received(b) < first_copy / 20
+
+    story(tmp_path)
 
 
 @on(a=MIRROR, b=PLAYER, c=PLAYER)
@@ -83,9 +110,9 @@ async def test_save_is_encoded_once_for_all_workers_and_histories(start, a, b, c
         await b.stop()
         await start(c)
         await c.peer.wait_for("models", "model.safetensors", newer_than=3, delivered=True)
-    assert counts == {"deltas": 3 * CHUNKS}
+    assert counts == {"deltas": 3 * CHUNKS + CHUNKS}  # The last is the sum of the saves that `c` has missed.
     assert delivered(c).read_bytes() == weights(3)
-    assert c.peer.status()["counters"]["chunk_bytes_received"] < SIZE / 20
+    assert received(c) < SIZE / 20
     await start(b)
     assert sum(file.stat().st_size for file in (b.data / "history").iterdir()) < SIZE / 20
     assert await has_version(b, 1, step=0) and not list(b.data.glob("frames/*"))
