@@ -171,7 +171,7 @@ def is_log(name: str) -> bool:
     return _LOG.search(name) is not None
 
 
-def is_text(name: str) -> bool:
+def is_log_or_text(name: str) -> bool:
     """Return whether a file's name says that it cannot be a model."""
     return is_log(name) or _TEXT.search(name) is not None
 

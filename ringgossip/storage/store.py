@@ -53,10 +53,10 @@ from ringgossip.storage.files.openers import is_on_volume
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.lending import lend
 from ringgossip.storage.holdings.recently_hashed import read_fresh
 from ringgossip.storage.holdings.table import is_database, may_have_weights
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
+from ringgossip.storage.holdings.version_links import link_version
 from ringgossip.storage.holdings.weight_deltas import WeightDeltas
 from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.finishing import Arrival, Finishing
@@ -241,7 +241,7 @@ class Store:
         self.find_delta = deltas.find
         self.keep_delta = deltas.keep
         self.read_pair = deltas.read_pair
-        self.lend = partial(lend, self._holdings)
+        self.link_version = partial(link_version, self._holdings)
         self.manifest_with = self._holdings.manifests.get
         self.min_free_bytes = self._space.min_free_bytes
         self.allows_reserve = self._space.allows_reserve

@@ -11,8 +11,8 @@ from ringgossip.content.loading import (
     Shape,
     is_configuration,
     is_log,
+    is_log_or_text,
     is_same_model,
-    is_text,
     is_training_state,
     locate,
     matched_path,
@@ -234,7 +234,7 @@ def _is_essential(candidate: Candidate, file: ModelFile) -> bool:
         return True
     if location.shape is not Shape.TREE:
         return is_same_model(main, file.path)
-    if is_training_state(file.path) or is_text(file.path):
+    if is_training_state(file.path) or is_log_or_text(file.path):
         return False
     # Orbax names its arrays by hashes. A plot that an evaluator adds has a suffix.
     return may_be_loaded(file.path, file.size) or (
@@ -246,7 +246,7 @@ def _is_worth_having(candidate: Candidate, file: ModelFile, is_of_this_save: boo
     """Return whether a file belongs beside the weights of a kept version, although no loader needs it."""
     if is_log(file.path) or is_training_state(file.path):
         return False
-    if is_text(file.path) and file.size > MAX_COMPANION_BYTES:
+    if is_log_or_text(file.path) and file.size > MAX_COMPANION_BYTES:
         return False
     if is_of_this_save or candidate.location.shape is Shape.TREE:
         return True

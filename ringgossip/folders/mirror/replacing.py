@@ -32,9 +32,9 @@ from ringgossip.content.parts import is_text, is_thinner, may_be_model
 from ringgossip.content.record import Record
 from ringgossip.content.saves import is_same_save, partners_of
 from ringgossip.content.series import numbering_of, possible_series, series_of
+from ringgossip.content.shards import unsharded
 from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.folders.mirror.expected_files import Shape, shape_of
-from ringgossip.folders.mirror.unfinished_models import unsharded
 from ringgossip.folders.sharing.early import has_checkpoint_suffix
 
 _EVIDENCE: Final = 3  # names, each written once, which show that the number in which they differ is a step

@@ -27,10 +27,10 @@ from typing import Final
 from ringgossip._base.text import names_text
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.series import numbering_of
+from ringgossip.content.shards import shard_set
 from ringgossip.folders.mirror.changes import FileChanges
 from ringgossip.folders.mirror.expected_files import ExpectedFiles, Shape, total
 from ringgossip.folders.mirror.save import LONGEST_WAIT, Save, SaveBatch, by_checkpoint
-from ringgossip.folders.mirror.unfinished_models import shard_set
 from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading

@@ -17,67 +17,22 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache
 from posixpath import basename, dirname
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.signature import Signature
 from ringgossip.content.checkpoints import last_file
 from ringgossip.content.counted import checkpoint_folder
 from ringgossip.content.order import pattern_of
+from ringgossip.content.shards import ShardSet, shard_set
 from ringgossip.folders.mirror.expected_files import MAX_PATTERNS
 from ringgossip.folders.mirror.save import LONGEST_WAIT
 from ringgossip.folders.sharing.settling import Settling
 
-# The padding tells a shard from a checkpoint such as `epoch-3-of-10.pt`. TensorFlow's have no suffix.
-_SHARD: Final = re.compile(
-    r"(?P<stem>.+)-(?P<number>\d{5})-of-(?P<count>0\d{4,5})"
-    r"(?P<suffix>\.(?:safetensors|bin|gguf|msgpack|h5|pth?|ckpt|npz)|(?<=\.data-\d{5}-of-\d{5}))",
-    re.ASCII,
-)
-# torch.distributed.checkpoint writes these for each rank, with gaps and without an index, and merges them.
-_OF_ONE_RANK: Final = re.compile(r"shard-\d{5}-", re.ASCII)
-_INDEXED: Final = (".safetensors", ".bin")
 _TEMPORARY: Final = re.compile(r"(?<![a-z])tmp(?![a-z])", re.IGNORECASE)
 _RANK: Final = re.compile(r"(?<![a-z])(rank|shard)[-_=]?\d", re.IGNORECASE)
 
 _TO_BE_RENAMED: Final = "it has a temporary name, so its save has not ended"
-
-
-class ShardSet(NamedTuple):
-    """The shards of one model. The comments show `best/model-00001-of-00003.safetensors`."""
-
-    stem: str  # `best/model`
-    total: str  # `00003`
-    suffix: str  # `.safetensors`
-
-    def shard(self, number: int) -> str:
-        """Return the path of a shard."""
-        return f"{self.stem}-{number:05}-of-{self.total}{self.suffix}"
-
-    @property
-    def index_path(self) -> str:
-        """The usual path of the index; empty if the format has none."""
-        if not self.suffix:
-            return f"{self.stem.removesuffix('.data')}.index"
-        return f"{self.stem}{self.suffix}.index.json" if self.suffix in _INDEXED else ""
-
-    def may_be_index(self, path: str) -> bool:
-        """Return whether a path looks like the index, as `m.safetensors.index.fp16.json` does."""
-        return dirname(path) == dirname(self.stem) and f"{self.suffix}.index" in basename(path)
-
-
-def shard_set(path: str) -> ShardSet | None:
-    """Return the set that a shard belongs to; None for any other file."""
-    shard = _SHARD.fullmatch(path) if "-of-" in path else None
-    if shard is None or _OF_ONE_RANK.match(basename(path)):
-        return None
-    return ShardSet(shard["stem"], shard["count"], shard["suffix"])
-
-
-def unsharded(path: str) -> str:
-    """Return the path that a file's model has if it is saved in one piece, such as `model.safetensors`."""
-    shards = shard_set(path)
-    return path.removesuffix(".index.json") if shards is None else shards.stem + shards.suffix
 
 
 def is_sibling(path: str, other: str) -> bool:

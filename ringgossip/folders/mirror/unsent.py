@@ -5,8 +5,8 @@ If one file of a save is truncated, those that belong with it stay on this machi
 
 import math
 
+from ringgossip.content.shards import shard_set
 from ringgossip.folders.mirror.save import Save
-from ringgossip.folders.mirror.unfinished_models import shard_set
 from ringgossip.folders.sharing.settling import Settling
 
 

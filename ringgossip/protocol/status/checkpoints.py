@@ -21,7 +21,7 @@ from ringgossip.content.counted import MAX_COMPANION_BYTES, checkpoint_folder, c
 from ringgossip.content.kinds.models import has_checkpoint_suffix
 from ringgossip.content.loading import (
     is_configuration,
-    is_text,
+    is_log_or_text,
     is_training_state,
     locate,
     own_words,
@@ -99,14 +99,20 @@ def _is_of_a_run(record: Record) -> bool:
 
 def may_be_loaded(name: str, size: int) -> bool:
     """Return whether a file among `models` may hold weights."""
-    if not size or is_text(name) or is_configuration(name):
+    if not size or is_log_or_text(name) or is_configuration(name):
         return False
     return size > MAX_COMPANION_BYTES or has_checkpoint_suffix(name) or bool(_RARE_WEIGHTS.search(name))
 
 
 def _may_be_loaded(record: Record) -> bool:
     name = record.name
-    if not record.size or is_text(name) or is_bundle(record) or named_path(record) or pruned_from(record):
+    if (
+        not record.size
+        or is_log_or_text(name)
+        or is_bundle(record)
+        or named_path(record)
+        or pruned_from(record)
+    ):
         return False
     if record.kind != "models" or record.is_folder or may_be_loaded(name, record.size):
         return True

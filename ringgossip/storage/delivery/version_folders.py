@@ -23,7 +23,7 @@ from ringgossip.kinds import is_kind_name
 from ringgossip.storage.delivery.contents import copy_file
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, exchange, free_bytes
 from ringgossip.storage.files.folders import remove_all
-from ringgossip.storage.holdings.lending import VERSIONS
+from ringgossip.storage.holdings.version_links import VERSIONS
 from ringgossip.storage.store import Store
 
 # A smaller file is copied, so that a program which rewrites its tokenizer cannot damage a replica.
@@ -136,7 +136,7 @@ class VersionFolders:
             return True
         root = bytes.fromhex(file.content.root)
         is_large = file.size >= _MIN_LINKED_BYTES
-        if may_link and is_large and self._store.lend(root, inner.path if inner else "", target):
+        if may_link and is_large and self._store.link_version(root, inner.path if inner else "", target):
             return True
         reserve = self._store.min_free_bytes if is_large else 0
         with suppress(FileNotFoundError, ChunkMissing, ChunkChanged):

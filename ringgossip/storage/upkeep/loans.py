@@ -40,8 +40,8 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.openers import admit_writers, has_waiting_writer, hold_off_writers
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.lending import lent_files, relink
 from ringgossip.storage.holdings.table import may_have_weights
+from ringgossip.storage.holdings.version_links import count_version_links, relink
 from ringgossip.storage.layout import Space
 
 MIN_LENT_BYTES: Final = 32 << 20  # A smaller file is copied and synced in a tenth of a second.
@@ -162,7 +162,7 @@ class Loans:
         self._is_restored = True
         found = list(self._linked_files())
         ours = Counter(state.st_ino for _, _, state in found)  # The versions of a folder share files.
-        ours.update(lent_files(self._holdings.layout.data) if found else {})
+        ours.update(count_version_links(self._holdings.layout.data) if found else {})
         with self._holdings.renaming:
             for root, inner, state in found:
                 if state.st_nlink > ours[state.st_ino]:
@@ -182,7 +182,7 @@ class Loans:
             if not stored.kind.is_received or stored.own is not None:
                 continue
             state = (stored.path / inner).lstat()
-            if state.st_nlink > 1 + lent_files(holdings.layout.data)[state.st_ino]:
+            if state.st_nlink > 1 + count_version_links(holdings.layout.data)[state.st_ino]:
                 self._replace_by_copy(stored, inner, state)
         with holdings.renaming:
             if (descriptor := self._leases.pop((root, inner), None)) is not None:

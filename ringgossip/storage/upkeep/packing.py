@@ -54,8 +54,8 @@ from ringgossip.storage.files.history_entries import Entry, EntryDamaged, write_
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, packed_file
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.history import MAX_CHAIN, SHIFTED_LINKS
-from ringgossip.storage.holdings.lending import lent_files
 from ringgossip.storage.holdings.table import may_have_weights
+from ringgossip.storage.holdings.version_links import count_version_links
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
 from ringgossip.weights import encodings, frames
@@ -235,8 +235,8 @@ class Packing:
             return False  # The entry then begins a new chain.
         if base.path.lstat().st_dev != self._holdings.layout.data.stat().st_dev:
             return False  # A dropped base is renamed into the history's folder.
-        lent = lent_files(self._holdings.layout.data)
-        if any(found.st_nlink > 1 + lent[found.st_ino] for found in map(Path.lstat, _files_of(base))):
+        links = count_version_links(self._holdings.layout.data)
+        if any(found.st_nlink > 1 + links[found.st_ino] for found in map(Path.lstat, _files_of(base))):
             return False  # A hard link may be the user's file.
         return self._holdings.reader.is_unchanged(base)
 

@@ -14,7 +14,7 @@ VERSIONS: Final = "versions"
 _NEVER_REWRITTEN: Final = (StoredFileKind.REPLICA, StoredFileKind.KEPT, StoredFileKind.CLONE)
 
 
-def lend(holdings: Holdings, root: bytes, inner: str, target: Path) -> bool:
+def link_version(holdings: Holdings, root: bytes, inner: str, target: Path) -> bool:
     """Hard-link `target` to a content's file, or to the file `inner` in it; return whether that worked.
 
     It does not if we store only a delta or the user's own file, or the disk has no hard links. The store
@@ -30,7 +30,7 @@ def lend(holdings: Holdings, root: bytes, inner: str, target: Path) -> bool:
     return False
 
 
-def lent_files(data: Path) -> Counter[int]:
+def count_version_links(data: Path) -> Counter[int]:
     """Return how many names each inode has in `versions/`."""
     return Counter(inode for _, inode in _files(data))
 
