@@ -1,5 +1,6 @@
 """A save is encoded once, and written once before it is delivered. Real peers in virtual time."""
 
+import fcntl
 import json
 import os
 from collections import Counter
@@ -177,6 +178,18 @@ def test_write_to_a_lent_file_while_the_peer_is_down_harms_no_version(tmp_path, 
         assert b"changed by a program" in delivered(b).read_bytes()
 
     story(tmp_path)
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_write_after_the_lease_has_run_out_is_repaired(start, a, b):
+    with patch.object(Loans, "end_all", autospec=True) as end_all:
+        await save(a, "model.safetensors", 0)
+        [lease] = {fd for call in end_all.call_args_list for fd in call.args[0]._leases.values()}
+        fcntl.fcntl(lease, fcntl.F_SETLEASE, fcntl.F_UNLCK)  # as the kernel does after 45 seconds
+        damage(delivered(b), hides_the_write=True)
+    await trio.sleep(60)
+    assert replica(b).read_bytes() == weights(0)
+    assert b"changed by a program" in delivered(b).read_bytes()
 
 
 def damage(file, hides_the_write):
