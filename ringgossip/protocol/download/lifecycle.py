@@ -46,6 +46,9 @@ from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.holdings.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
 
+# Seconds that a checkpoint's download waits for a chunk. A worker that dropped one shard for its next version
+# would hold shards of different saves, and might never get a whole model.
+_SLOWEST_CHUNK = 60.0
 STALLED = 30.0  # seconds without progress until a download is reported as stalled
 
 
@@ -183,13 +186,15 @@ class Lifecycle:
 
     def _last_served(self, pull: Pull, now: float) -> float:
         """Return when a download last advanced. A model also does while it queues on a link or our limit."""
-        is_checkpoint = pull.record.kind == "models" or _is_part_of_save(pull.record)
-        if not is_checkpoint or not (pull.asked or pull.offered()):
+        if not _is_offered_checkpoint(pull):
             return pull.last_progress
         sources = filter(None, map(self._scheduler.sources.get, pull.holders))
-        answering = (source for source in sources if now >= source.slow_until)
+        # The timeout that marks a source as slow also resets its `last_progress`.
+        times = (
+            source.last_progress if now >= source.slow_until else source.received_at for source in sources
+        )
         limited_until = min(now, self._scheduler.limited_until)
-        return max([pull.last_progress, limited_until, *(source.last_progress for source in answering)])
+        return max([pull.last_progress, limited_until, *times])
 
     def _is_preview_of(self, pull: Pull, record: Record) -> bool:
         """Return whether a download is of this version's preview, and has fetched what the version needs."""
@@ -340,8 +345,9 @@ class Lifecycle:
             return []
         waited = now - self._last_served(pull, now)
         # Abandon the older version after `timeout` seconds without progress if no peer offers it, or after
-        # `silence` seconds even if one does.
-        if (waited < timeout or pull.offered()) and waited < self._settings.silence:
+        # the `longest` wait even if one does.
+        longest = _SLOWEST_CHUNK if _is_offered_checkpoint(pull) else self._settings.silence
+        if (waited < timeout or pull.offered()) and waited < longest:
             return []
         if self.may_move(pull):
             return self.move(pull, now)
@@ -412,6 +418,11 @@ def _may_go_soon(record: Record) -> bool:
     if record.kind != "models" or record.is_preview:
         return False
     return record.size > TINY_BYTES or (bool(record.attrs.partners) and not numbering_of(record.name).step)
+
+
+def _is_offered_checkpoint(pull: Pull) -> bool:
+    is_checkpoint = pull.record.kind == "models" or _is_part_of_save(pull.record)
+    return is_checkpoint and bool(pull.asked or pull.offered())
 
 
 def _is_part_of_save(record: Record) -> bool:

@@ -77,6 +77,7 @@ class ChunkSource:
     suspected: bool = False
     answered_once: bool = False  # whether the peer has answered any request on the current link
     last_progress: float = -NEVER
+    received_at: float = -NEVER  # when its last chunk was stored
     heard_at: float = -NEVER  # when anything last arrived on its link
     doubted_until: float = -NEVER  # We ignore the peer's claim to a complete copy until this time.
     doubted_root: bytes | None = None  # the content to which that applies; None for all
@@ -129,7 +130,7 @@ class ChunkSource:
 
     def received(self, amount: int, now: float) -> None:
         """Account for a stored chunk from this source, and update its rate."""
-        self.last_progress = now
+        self.last_progress = self.received_at = now
         if self.strikes:
             self._good += 1
             if self._good >= FORGIVEN_AFTER:

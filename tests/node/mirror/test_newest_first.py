@@ -311,6 +311,18 @@ async def test_slow_worker_gets_whole_saves_of_more_shards_than_may_start_at_onc
     assert len(shown) >= 2 and 1 in shown
 
 
+@on(trainer=MIRROR | {"bandwidth": {"send_bytes_per_second": 45_000}}, worker=FAST)
+async def test_worker_gets_whole_saves_over_a_link_that_takes_twenty_seconds_for_a_chunk(
+    start, trainer, worker
+):
+    shown = set()
+    for step in range(1, 21):
+        shards = save_shards(trainer, 2, 1_000_000, step)
+        await trio.sleep(SAVE_SECONDS)  # The link takes 45 s for a save.
+        shown |= steps_in(worker, shards)
+    assert len(shown) >= 3
+
+
 SKIPPING = {"deliver": [MODELS | {"exclude": ["optimizer.bin"]}]}
 
 
