@@ -16,8 +16,7 @@ on plain loopback.
 
 It needs root, `tc`, rsync, sshd, numpy and torch, and 15 GB of disk for each GB of the model.
 
-    python benchmarks/delta_large_model.py                   the first two rows: 5 minutes
-    python benchmarks/delta_large_model.py --all             30 minutes
+    python benchmarks/delta_large_model.py                   25 minutes
     python benchmarks/delta_large_model.py --only ROW --gb 4
     python benchmarks/delta_large_model.py --python PYTHON   with the release that this Python has
     python benchmarks/delta_large_model.py --quick           a self-check
@@ -347,7 +346,6 @@ def cells(title: str, sample: Sample, rsync: float, size: int, peak: int) -> lis
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--all", action="store_true")
     parser.add_argument("--only", choices=SETUPS, action="append")
     parser.add_argument("--gb", type=float, default=1.0)
     parser.add_argument("--python", default=sys.executable)
@@ -355,7 +353,7 @@ def main() -> int:
     if not (shutil.which("tc") and shutil.which("rsync") and enter_namespace()):
         skipped("it needs `tc`, rsync and a network namespace")
         return 0
-    titles = options.only or list(SETUPS)[: None if options.all else 1 if options.quick else 2]
+    titles = options.only or list(SETUPS)[: 1 if options.quick else None]
     size = 20_000_000 if options.quick else int(options.gb * 1e9)
     updates = 1 if options.quick else 3
     print(table(HEAD, [row for title in titles for row in measure(title, size, options.python, updates)]))

@@ -11,7 +11,7 @@ A block names the last commit that changed the product or the benchmarks, and th
 already names the present ones is skipped, so an interrupted run resumes where it stopped. A benchmark that
 fails, or lacks a program that it compares with, leaves its block as it is; the exit code is then 1.
 
-    python benchmarks/run.py                 all that are out of date: about an hour, on an idle machine
+    python benchmarks/run.py                 all that are out of date: about 90 minutes, on an idle machine
     python benchmarks/run.py transfer_wan    these, also if they are up to date
 """
 

@@ -42,6 +42,8 @@ class WeightDeltas:
 
     def published(self, record: Record) -> None:
         """Note a new model of ours, as the base of the next save."""
+        if self._holdings.table.neighbour(record, later=True) is not None:
+            return  # An earlier step is published again, for example without its optimizer.
         with self._lock:
             put_newest(self._last_saves, (record.kind, lineage_name(record.name)), record.root, _MAX_LINEAGES)
 
