@@ -3,6 +3,7 @@
 import fcntl
 import gc
 import os
+import shutil
 import signal
 import tempfile
 import time
@@ -143,6 +144,27 @@ def half_empty_disk() -> Generator[None]:
     """Keep other programs' files from making the peers of this process refuse games, or give up history."""
     with disks.use(_HalfEmptyDisks()):
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def folders_of_module(request: pytest.FixtureRequest) -> Generator[list[Path]]:
+    """Delete the files of a module's tests once all have passed. Those of the whole suite take 14 GB.
+
+    pytest's own `tmp_path_retention_policy` would delete them while the module's cluster still uses them.
+    """
+    folders: list[Path] = []
+    failures = request.session.testsfailed
+    yield folders
+    if request.session.testsfailed == failures:
+        for folder in folders:
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(exist_ok=True)  # pytest would give its name to a later test.
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path, folders_of_module: list[Path]) -> Path:
+    folders_of_module.append(tmp_path)
+    return tmp_path
 
 
 @pytest.fixture
