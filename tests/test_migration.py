@@ -90,6 +90,7 @@ cd "$HOME" && exec bash -c "${!#}"
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.linux
 def test_loop_moves_the_ready_hosts_and_each_database_is_found_once(tmp_path: Path) -> None:

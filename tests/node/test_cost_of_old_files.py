@@ -61,6 +61,7 @@ def counting(calls, name):
     calls[name] = pstats.Stats(profile).total_calls
 
 
+@pytest.mark.release
 @on(a={"share": [GAMES], "retention": [GAMES | {"seconds": 86400}]}, b={"deliver": [GAMES]})
 async def test_frequent_work_does_not_grow_with_the_old_files(start, a, b):
     def look():

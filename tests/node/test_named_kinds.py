@@ -98,6 +98,7 @@ async def test_start_without_the_name_loses_nothing(start, a, b):
     assert "name_not_started" not in problems(a)
 
 
+@pytest.mark.release
 @on(a=TRAINER, b=WORKER)
 async def test_author_that_starts_without_the_name_stays_healthy(start, a, b):
     write(a, "dataset/train.arrow")

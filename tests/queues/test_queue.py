@@ -222,6 +222,7 @@ async def test_worker_that_lost_its_data_folder_sends_nothing_twice(start, w, t)
     assert paths(w) == paths(t) == listed(t) == []
 
 
+@pytest.mark.release
 @on(w=WORKER, t=TRAINER, other=WORKER)
 async def test_bucket_keeps_items_for_an_absent_trainer_until_they_are_taken(start, w, t, other):
     bucket = await add_bucket(start, w, prune=True)
@@ -261,6 +262,7 @@ def test_inbox_that_is_killed_while_it_places_delivers_once(tmp_path, step):
     story(tmp_path)
 
 
+@pytest.mark.release
 @pair
 async def test_names_are_used_again(start, w, t):
     for step in range(150):
@@ -270,6 +272,7 @@ async def test_names_are_used_again(start, w, t):
     assert t.peer._engine.core.query.catalog_size() < 30
 
 
+@pytest.mark.release
 @on(t=TRAINER, **{f"w{number}": WORKER for number in range(8)})
 async def test_busy_workers_send_few_batches_and_items_hardly_wait(start, t, *workers):
     for worker in workers:

@@ -75,6 +75,7 @@ async def test_missed_checkpoint_arrives_with_its_sidecars(start, a, holder, b):
     await check_absence(start, a, b, ["step-{}", "step-{}.meta"])
 
 
+@pytest.mark.release
 @on(a=TRAINER, holder=PLAYER, b=INBOX | {"bandwidth": {"receive_bytes_per_second": 20_000}})
 async def test_slow_inbox_gets_each_checkpoint_whole(start, a, holder, b):
     async with trio.open_nursery() as nursery:

@@ -332,6 +332,7 @@ async def test_old_file_stays_if_its_lifetime_is_raised(start, a, b):
     await finds(a, *played)
 
 
+@pytest.mark.release
 @on(
     a=READER | ONE_COPY | {"keep": [GAMES | {"newest": 3}]},
     b=PLAIN_PLAYER | ONE_COPY,

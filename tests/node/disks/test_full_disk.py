@@ -43,6 +43,7 @@ async def test_small_games_leave_the_reserve_of_inodes_and_arrive_when_there_are
     await until_async(lambda: len(delivered(b)) == 60)
 
 
+@pytest.mark.release
 @on(a={"share": [GAMES], "copies": 1}, b=TRAINER, c=TRAINER, d=TRAINER)
 async def test_line_that_a_full_disk_advises_lets_new_games_arrive(start, a, b, c, d):
     def usage(path, real):

@@ -176,6 +176,7 @@ async def test_command_for_the_newest_does_not_wait_for_older_downloads(start, t
     assert ran.read_text().split()[0] == "model-5.bin"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("others", [{}, {"fast": FAST}], ids=["alone", "beside a fast reader"])
 def test_slow_worker_fetches_the_pointer_of_the_checkpoint_that_it_downloads(tmp_path, others):
     layout = ["global_step_{}/actor.bin", "global_step_{}/critic.bin"]
@@ -247,6 +248,7 @@ def test_backup_of_skipped_files_does_not_hold_a_slow_worker_back(tmp_path, fold
     story(tmp_path)
 
 
+@pytest.mark.release
 @on(trainer=MIRROR, worker=SLOW)
 async def test_slow_worker_gets_whole_saves_of_more_overwritten_shards_than_slots(start, trainer, worker):
     (trainer.work / "models").mkdir(exist_ok=True)
@@ -326,6 +328,7 @@ async def test_worker_gets_whole_saves_over_a_link_that_takes_twenty_seconds_for
 SKIPPING = {"deliver": [MODELS | {"exclude": ["optimizer.bin"]}]}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("folder", "commits"),
     [("checkpoint-{}", False), ("step-{}", False), ("step-{}", True)],

@@ -175,6 +175,7 @@ async def test_restored_file_that_the_user_moves_away_takes_no_earlier_one(start
         assert path.rename(b.work / "good.bin").read_bytes() == trained(version, SIZE)
 
 
+@pytest.mark.release
 @on(a=MIRROR, b=WORKER)
 async def test_version_can_be_fetched_after_a_rollback_to_it(start: Start, a, b) -> None:
     for step in range(1, 4):
