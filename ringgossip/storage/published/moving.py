@@ -8,6 +8,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.record import Record
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.recently_hashed import mark_fresh, shows_writes
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.sources import Sources
 
@@ -21,11 +22,13 @@ def move_source(
         return False
     new = StoredFile(StoredFileKind.USER, path, signature, old.root, old.chunk_size, listing=old.listing)
     try:
-        is_unchanged = new.inspect()[0] == signature
+        found, new.entry_signatures = new.inspect()
     except OSError:
         return False
-    if not is_unchanged or not holdings.copies.replace(old, new):
+    if found != signature or not holdings.copies.replace(old, new):
         return False
+    if shows_writes(old):
+        mark_fresh(new)  # It had no writer when it was copied, so the next save's deltas need not hash it.
     holdings.index.call(
         partial(tables.move_source, kind=record.kind, old=str(copy), new=str(path), state=signature.pack())
     )

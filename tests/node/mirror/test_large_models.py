@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip._base.signature import Signature
 from ringgossip.storage.upkeep import loans
 from ringgossip.storage.upkeep.loans import Loans
 from ringgossip.storage.upkeep.packing import Packing
@@ -100,6 +101,20 @@ def test_author_encodes_a_save_while_it_hashes_it(tmp_path, name):
     story(tmp_path)
 
 
+@on(a={"share": [{"kind": "models", "mirror": True, "commits": True}]}, b=PLAYER)
+async def test_commit_is_encoded_against_the_users_file_without_hashing_that(start, a, b):
+    await save(a, "step-0/model.safetensors", 0)
+    with patch.object(Signature, "is_settled", return_value=True):  # The copy is read within a tick.
+        await a.peer.commit(a.work / "models")
+    await save(a, "step-1/model.safetensors", 1)
+    assert not list(a.data.glob("commits/*/*"))
+    await b.stop()
+    counts = Counter()
+    with counting_encodings(counts), patch.object(Packing, "step", return_value=False):
+        await a.peer.commit(a.work / "models")
+    assert counts == {"deltas": CHUNKS}
+
+
 @on(a=MIRROR, b=PLAYER, c=PLAYER)
 async def test_save_is_encoded_once_for_all_workers_and_histories(start, a, b, c):
     await save(a, "model.safetensors", 0)
@@ -111,7 +126,7 @@ async def test_save_is_encoded_once_for_all_workers_and_histories(start, a, b, c
         await b.stop()
         await start(c)
         await c.peer.wait_for("models", "model.safetensors", newer_than=3, delivered=True)
-    assert counts == {"deltas": 3 * CHUNKS + CHUNKS}  # The last is the sum of the saves that `c` has missed.
+    assert counts == {"deltas": 3 * CHUNKS}
     assert delivered(c).read_bytes() == weights(3)
     assert received(c) < SIZE / 20
     await start(b)
