@@ -12,7 +12,7 @@ A step moves a small weight by more units than a large one. So `Mode.SMALL` sort
 number's exponent, which both sides know, and has one `changes` for each group.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any, Final
 
@@ -64,6 +64,14 @@ def write_grouped(new: _Bytes, old: _Bytes, width: int) -> Iterator[_Bytes]:
         yield from _write_differences(differences[start:end])
 
 
+def write_sum(steps: Iterable[tuple[_Array | slice, _Array]], length: int, width: int) -> Iterator[_Bytes]:
+    """Like `write_changes`, for several results of `Planes.read_differences` in turn."""
+    total = numpy.zeros(length // width, f"<u{width}")
+    for positions, differences in steps:
+        total[positions] += differences
+    return _write_differences(total)
+
+
 def _write_differences(differences: _Array) -> Iterator[_Bytes]:
     is_changed = differences != 0
     # A Huffman code spends at least a bit on each number, also on an unchanged one.
@@ -105,9 +113,15 @@ class Planes:
     def read_changes(self, old: _Bytes, *, subtracts: bool = False) -> memoryview:
         """Undo `write_changes`. With `subtracts`, `old` has the new numbers, and the result the old ones."""
         numbers = _array(old, self._width).copy()
-        positions, differences = self._differences(len(numbers))
-        numbers[positions] += -differences if subtracts else differences
-        return self._finish(numbers)
+        positions, differences = self.read_differences(len(old), negated=subtracts)
+        numbers[positions] += differences
+        return numbers.view("u1").data
+
+    def read_differences(self, length: int, *, negated: bool) -> tuple[_Array | slice, _Array]:
+        """Return which numbers of `length` bytes `write_changes` has found changed, and by how much."""
+        positions, differences = self._differences(length // self._width)
+        self._require_end()
+        return positions, -differences if negated else differences
 
     def read_grouped(self, old: _Bytes) -> memoryview:
         """Undo `write_grouped`."""
@@ -157,9 +171,12 @@ class Planes:
         return taken
 
     def _finish(self, numbers: _Array) -> memoryview:
+        self._require_end()
+        return numbers.view("u1").data
+
+    def _require_end(self) -> None:
         if self._rest:
             raise PeerMisbehaved("sent too many numbers for a chunk")
-        return numbers.view("u1").data
 
 
 # --- both -----------------------------------------------------------------------------------------

@@ -340,6 +340,23 @@ def decode(frame: memoryview, length: int, older: Older | None) -> memoryview:
     return memoryview(b"".join((edges[:skip], numbers, edges[skip:])))
 
 
+def pack_sum(steps: Iterable[_Bytes], length: int, width: int) -> bytes:
+    """Add up frames of this `width` for which `frames.is_reversible` holds. Raises `PeerMisbehaved`."""
+    if width not in _WIDTHS:
+        raise PeerMisbehaved("sent a chunk in an unknown encoding")
+    _load()
+    from ringgossip.weights import float_planes
+
+    changes = (
+        _planes(memoryview(frame)[HEADER.size :], length, width).read_differences(
+            length, negated=HEADER.unpack_from(frame)[1] == Mode.UNDO
+        )
+        for frame in steps
+    )
+    header = HEADER.pack(_MAGIC, Mode.FAST, width, 0, 0, _NO_CHECK)
+    return b"".join((header, *_compressed(float_planes.write_sum(changes, length, width))))
+
+
 def _planes(compressed: memoryview, length: int, width: int) -> "Planes":
     pieces = decompress_up_to(compressed, _MAX_PLANE_RATIO * max(length, _MIN_LENGTH))
     _load()

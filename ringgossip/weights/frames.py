@@ -7,7 +7,7 @@ stores the frame that was sent, and a late worker is sent the frame that the his
 from collections.abc import Sequence
 
 from ringgossip.weights import floats
-from ringgossip.weights.floats import HEADER, Layout, Mode
+from ringgossip.weights.floats import HEADER, Mode
 
 _Bytes = bytes | memoryview
 
@@ -48,8 +48,4 @@ def combine(steps: Sequence[_Bytes], length: int) -> bytes | None:
     widths = {HEADER.unpack_from(frame)[2] for frame in steps}
     if len(widths) > 1:
         return None
-    zeros = bytes(length)
-    total: _Bytes = zeros
-    for frame in steps:
-        total = floats.decode(memoryview(frame), length, {0: total}.__getitem__)
-    return floats.pack(total, Mode.FAST, Layout(widths.pop(), skip=0), zeros)
+    return floats.pack_sum(steps, length, widths.pop())
