@@ -226,6 +226,7 @@ def test_copies_for_a_slow_inbox_leave_room_for_the_next_commit(tmp_path, rotate
 async def test_commit_that_had_no_room_and_was_overwritten_holds_up_no_later_one(start, a, b):
     await trio.sleep(2)
     a.peer._engine.store.room = lambda: 0
+    a.peer._engine.store._space.allows_reserve = lambda _: False  # Nor can the store copy it later.
     with patch("ringgossip.node.commits.copies.clone", return_value=False):
         with pytest.raises(TimedOut, match="the commit is lost"):
             await commit(a, "w", size=8_000_000, timeout=2)
