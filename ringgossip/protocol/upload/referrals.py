@@ -43,6 +43,8 @@ class _Spread:
     seed: bool  # We had the complete content before we served any of it.
     given: dict[int, list[PeerId]] = field(default_factory=dict)  # chunk -> peers that we sent it to
     pullers: dict[PeerId, None] = field(default_factory=dict)  # served or redirected, in arrival order
+    # The chunks that redirects have named, by peer and by how often it had returned to us before.
+    named: dict[tuple[PeerId, int], set[int]] = field(default_factory=dict)
     is_exported: bool = False  # A chunk went to another zone.
 
 
@@ -103,14 +105,19 @@ class Referrals:
         if not self._is_spent(spread.given.get(first, ()), peer, copies):
             return [], []
         # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
-        # next. Skip those that we sent to this peer, which may still be in flight.
+        # next. Skip those that we sent to this peer, which may still be in flight. Skip those that it knows
+        # of too: a late worker would otherwise get the same list in reply to each of a thousand requests.
+        named = spread.named.setdefault((peer, wanted.referred), set())
+        named.add(first)
         recent = (
             index
             for index, takers in reversed(spread.given.items())
-            if index != first and peer not in takers and self._is_spent(takers, peer, copies)
+            if index not in named and peer not in takers and self._is_spent(takers, peer, copies)
         )
         spread.pullers[peer] = None
-        return [first, *islice(recent, _NAMED - 1)], self._alternatives(spread, peer, wanted, chunks)
+        spent = [first, *islice(recent, _NAMED - 1)]
+        named.update(spent)
+        return spent, self._alternatives(spread, peer, wanted, chunks)
 
     def _alternatives(self, spread: _Spread, peer: PeerId, wanted: QueuedChunk, chunks: int) -> list[PeerId]:
         """Return the peers that a redirected requester should try."""

@@ -172,3 +172,16 @@ def test_origin_uploads_two_copies_of_a_large_file():
     world, seconds = spread([PeerSpec(f"peer-{i}", up=20e6) for i in range(30)], 60_000_000)
     assert seconds is not None
     assert world.nodes[0].core.counters["chunk_bytes_sent"] <= 2 * 60_000_000
+
+
+def test_late_requester_learns_of_all_chunks_in_a_few_referrals():
+    content = manifest_of(256, chunk=LARGE)
+    machine = holder(content)
+    for who in PEERS[:2]:
+        for index in range(256):
+            ask(machine, who, content.root, now=0.0, indices=(index,))
+    unknown = set(range(256))
+    for _ in range(4):
+        [referral] = machine.receive(GetChunks(1, content.root, (min(unknown),)), PEERS[2], ON, 1.0)
+        unknown -= set(referral.message.indices)
+    assert not unknown
