@@ -21,6 +21,7 @@ Sources: Goyal, Vin, Cheng 1996, start-time fair queueing; Dean and Barroso 2013
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
+from typing import Final
 
 from ringgossip._base.bit_set import without
 from ringgossip._base.bounded import put_newest
@@ -28,6 +29,7 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.pointers import is_saved_pointer
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Out, RandomSource, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
@@ -54,6 +56,11 @@ _ROUND_SECONDS = 0.02  # rounds are at least this far apart.
 # A source that sends over half of each chunk yields to one that needs a quarter of its bytes, unless that
 # takes eight times as long.
 _WHOLE_SHARE, _DELTA_GAIN, _MAX_SLOWDOWN = 0.5, 4, 8
+# After a training step, a delta has under this share of its chunk's bytes. A request for four of them then
+# costs the source more CPU than their bytes do, so requests and windows are this many times larger.
+_SPARSE_SHARE: Final = 1 / 16
+_SPARSE_BATCH: Final = 4
+_SPARSE_WINDOW: Final = 2
 _STARVED_RANK = -1  # the rank of a starved download; precedes every other
 _BOOST_EVERY = 9  # On a slow link, starved downloads get at most one in this many requests.
 _MAX_STRIKE_ENTRIES = 4096  # disconnected peers whose wrong chunks are remembered
@@ -417,7 +424,8 @@ class RequestScheduler:
         if not candidates and not may_hedge:
             return []
         chunk_size = pull.record.chunk_size
-        window = self._window(source, chunk_size, is_partial=holding != ALL, now=now)
+        is_sparse = _sends_sparse_deltas(source, pull)
+        window = self._window(source, chunk_size, is_partial=holding != ALL, is_sparse=is_sparse, now=now)
         is_full = source.outstanding >= window and self._owed_first(source, pull) >= window
         if is_full and not self._is_crowded_out(source, pull):
             return []
@@ -426,7 +434,7 @@ class RequestScheduler:
             return []
         if at_work and source.peer not in pull.neighbours(self._me):
             return []  # Partial holders beyond our neighbours only help out when no other is sending.
-        limit = self._limit(pull, window, now)
+        limit = self._limit(pull, window, is_sparse, now)
         if not limit:
             self._short = True
             return []
@@ -465,11 +473,14 @@ class RequestScheduler:
                 usable &= ~(holding & allowed)
         return usable
 
-    def _window(self, source: ChunkSource, chunk_size: int, is_partial: bool, now: float) -> int:
+    def _window(
+        self, source: ChunkSource, chunk_size: int, is_partial: bool, is_sparse: bool, now: float
+    ) -> int:
         """Return the bytes that may be outstanding at a source."""
         settings = self._settings
         slack = self._lag.slack
-        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
+        largest = settings.largest_window * (_SPARSE_WINDOW if is_sparse else 1)
+        window = source.window(chunk_size, settings.window_seconds + slack, largest, now)
         if slack and is_partial:
             # Request a whole batch of announced chunks. The source's rate is low only for lack of new ones.
             return max(window, int(settings.largest_window * slack))
@@ -504,7 +515,7 @@ class RequestScheduler:
         others = filter(None, (self._pulls.get(pending.root) for pending in source.requests.values()))
         return all(other.lane is SizeClass.UPDATE or as_small <= other.rank < pull.rank for other in others)
 
-    def _limit(self, pull: Pull, window: int, now: float) -> int:
+    def _limit(self, pull: Pull, window: int, is_sparse: bool, now: float) -> int:
         """Return how many chunks the next request may name."""
         chunk_size, room = pull.record.chunk_size, self._settings.in_flight - self._owed
         if room < self._settings.in_flight // 2:
@@ -517,7 +528,10 @@ class RequestScheduler:
         if room < chunk_size:
             # A chunk larger than the whole budget is allowed when nothing else is in flight.
             return 0 if self._owed else 1
-        most = min(self._settings.batch, window // 2, self._bucket.level(now))
+        batch = self._settings.batch * (_SPARSE_BATCH if is_sparse else 1)
+        most = min(batch, window // 2, self._bucket.level(now))
+        if is_sparse and room < most <= len(pull.asked) * chunk_size:
+            return 0  # With several sources, each stored chunk would cause a request for just one more.
         return min(self._settings.request_chunks, max(1, int(most) // chunk_size), room // chunk_size)
 
     def _hedge(self, source: ChunkSource, pull: Pull, holding: int, limit: int, now: float) -> list[int]:
@@ -734,6 +748,13 @@ class RequestScheduler:
                 # Cancel the reassigned chunks, so that the source does not send them if it recovers.
                 out.append(Send(source.peer, CancelChunks(pending.request, tuple(movable)), LINK))
         return out
+
+
+def _sends_sparse_deltas(source: ChunkSource, pull: Pull) -> bool:
+    """Return whether a model's chunks have come from this source in a small part of their bytes."""
+    if pull.base is None or KINDS[pull.record.kind].live:
+        return False
+    return source.wire_shares.get(pull.base.root, 1.0) < _SPARSE_SHARE
 
 
 def _is_about_to_ask(pull: Pull) -> bool:
