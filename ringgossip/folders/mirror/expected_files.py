@@ -8,10 +8,12 @@ when it is half written.
 
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from typing import Final
+from fractions import Fraction
+from typing import Final, cast
 
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.order import pattern_of
+from ringgossip.content.shards import shard_set
 
 _REMEMBERED: Final = 12  # saves of each pattern
 MAX_PATTERNS: Final = 4096  # Random names each have a pattern of their own.
@@ -20,8 +22,16 @@ Shape = Counter[str]  # the number of files of each pattern
 
 
 def shape_of(paths: Iterable[str]) -> Shape:
-    """Count paths by their pattern."""
-    return Counter(map(pattern_of, paths))
+    """Count paths by their pattern.
+
+    A shard counts as its share of one file. A trainer that goes from four shards to three then lacks none.
+    """
+    shape = Shape()
+    for path in paths:
+        shards = shard_set(path)
+        count = 1 if shards is None else Fraction(1, max(1, int(shards.total)))
+        shape[pattern_of(path)] += cast("int", count)  # `Counter` takes any number, but its stub does not.
+    return shape
 
 
 def total(shapes: Iterable[Shape]) -> Shape:

@@ -12,7 +12,7 @@ from tests.helpers.mirrors.companion_files import always
 from tests.helpers.mirrors.mirror_run import Run, files, on_peers, write
 from tests.helpers.mirrors.rank_files import write as write_on
 from tests.helpers.virtual.quiet import until_quiet
-from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, tree
+from tests.helpers.virtual.scenarios import MIRROR, MODELS, Start, on, problems, tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 SHARDS = [f"model-0000{number}-of-00002.bin" for number in (1, 2)]
@@ -117,3 +117,14 @@ def test_link_that_moves_to_a_save_under_way_keeps_its_earlier_copy(tmp_path, wr
         assert (run.b.inbox / "models/last/model.bin").read_bytes() == (link / "model.bin").read_bytes()
 
     story(tmp_path)
+
+
+@on_peers()
+async def test_save_in_fewer_shards_is_sent_at_once_and_without_a_warning(run: Run) -> None:
+    for step, count in enumerate((4, 4, 4, 4, 3)):
+        shards = [f"model-{number + 1:05}-of-{count:05}.bin" for number in range(count)]
+        await run.save(*paths(f"step-{step}", "config", *shards), rest=0)
+        write_on(run.a, f"step-{step}/{INDEX}", b"{}")
+        await trio.sleep(3 if count == 3 else 10)
+    assert {*paths("step-4", *shards, INDEX)} <= files(run)
+    assert problems(run.a).keys() == {"cluster_too_small"}
