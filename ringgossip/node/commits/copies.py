@@ -12,7 +12,7 @@ import errno
 import json
 import os
 import sqlite3
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -24,9 +24,11 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import open_reading, size_with_wal
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.commits import FileState
+from ringgossip.folders.mirror.schedule import PREVIEW_FROM
 from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.node.commits.listing import folder_state
 from ringgossip.node.sharing.selection import excluded_inside
+from ringgossip.protocol.previews import MAX_PREVIEWS
 from ringgossip.storage.files.disk import clone, copy_for_sync, set_mtime, sync_folder
 from ringgossip.storage.files.folders import remove_all, scan
 from ringgossip.storage.files.group_sync import GroupSync
@@ -60,22 +62,19 @@ class CommitCopies:
         """Replace the journal, durably."""
         write_atomic(self.journal, json.dumps(state).encode(), PRIVATE)
 
-    def make(self, files: Mapping[str, FileState], prefix: str, first: int = 0) -> dict[str, FileState]:
-        """Copy files durably, and return the state that each copy has. Also raises `ArtifactRefused`.
+    def make(
+        self, files: Mapping[str, FileState], names: Sequence[str], prefix: str, first: int
+    ) -> dict[str, FileState]:
+        """Copy the `names` among a commit's `files`, and return `files` with the state that each copy has.
 
-        The copies are numbered from `first`. A file that has vanished since the scan is left out. A file that
-        does not fit is returned with an empty `copy`. To retry those after making room, pass the result as
-        `files`, with a `first` above all numbers used so far.
+        The copies are numbered from `first`, and are durable only after `sync`. A file that has vanished
+        since the scan is left out. One that does not fit keeps its empty `copy`. May raise `ArtifactRefused`.
         """
         if not self.folder.exists():
             self.folder.mkdir(parents=True, exist_ok=True)
             sync_folder(self._store.data)
         next_save = self._next_save(files)
-        copied = {name: file for name, file in files.items() if file.copy}
-        # The smallest first, so that as many as possible get a copy if space runs out.
-        names = sorted(
-            (name for name in files if name not in copied), key=lambda name: files[name].signature.size
-        )
+        copied = dict(files)
         for number, name in enumerate(names, first):
             source = self._share.folder / name
             target = self.folder / f"{prefix}-{number}-{source.name}"
@@ -84,11 +83,11 @@ class CommitCopies:
             except (OSError, ArtifactRefused) as error:
                 remove_all(target)
                 if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
-                    copied[name] = files[name]
-                elif os.path.lexists(source):
+                    continue
+                if os.path.lexists(source):
                     raise
-        self._sync([self.folder / file.copy for file in copied.values() if file.copy])
-        return dict(sorted(copied.items(), key=lambda item: item[1].modified_ns))
+                del copied[name]
+        return copied
 
     def room_needed(self, files: Mapping[str, FileState]) -> int:
         """Return the free bytes that `make` needs for the files that have no copy yet."""
@@ -170,8 +169,9 @@ class CommitCopies:
         if size + (0 if is_small else spare) > self._store.room():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _sync(self, copies: list[Path]) -> None:
-        """Flush these copies to disk, with all that is inside them and the folder that lists them."""
+    def sync(self, files: Mapping[str, FileState]) -> None:
+        """Flush the copies of these files to disk, with all inside them and the folder that lists them."""
+        copies = [self.folder / file.copy for file in files.values() if file.copy]
         inner = (
             path for copy in copies if copy.is_dir() for path in copy.rglob("*") if not path.is_symlink()
         )
@@ -191,6 +191,17 @@ class CommitCopies:
         """Delete the named copies, except those from which the store still serves a version."""
         for path in self._store.release_sources(self._share.kind, {self.folder / name for name in names}):
             remove_all(path)
+
+
+def copying_order(files: Mapping[str, FileState]) -> tuple[list[str], list[str]]:
+    """Return the names that have no copy yet: the small ones, and those that are worth a preview.
+
+    Both are sorted by size, so that as many as possible get a copy if space runs out.
+    """
+    sizes = {name: file.signature.size for name, file in files.items() if not file.copy}
+    names = sorted(sizes, key=sizes.__getitem__)
+    large = [name for name in names[-MAX_PREVIEWS:] if sizes[name] >= PREVIEW_FROM]
+    return names[: len(names) - len(large)], large
 
 
 def of_other_entries(data: Path, ours: Collection[Path]) -> list[Path]:

@@ -4,7 +4,8 @@ A trainer that shares `checkpoints` finishes a save, and runs `ringgossip commit
 of that commit is `run-1/`; the scope of the whole folder is the empty string. A commit
 
 - scans its scope for changes;
-- makes private copies of the changed files, so that the program may overwrite them;
+- makes private copies of the changed files, so that the program may overwrite them. Each large one
+  travels as a preview as soon as it is copied;
 - is checked and written to a journal;
 - is signed, so that other nodes can download its files. If an earlier commit is still being downloaded, this
   happens after the call has returned.
@@ -27,11 +28,13 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, TimedOut
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState, overlaps
+from ringgossip.node.commits.copies import copying_order
 from ringgossip.node.commits.listing import ScanResult, list_scope
 from ringgossip.node.commits.report import Report
 from ringgossip.node.commits.sending import POLL, Sender
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
+from ringgossip.node.previews import PreviewOffers
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.scanning import reason
 from ringgossip.node.sharing.skipped import UNREADABLE_FOLDER, Skipped
@@ -122,7 +125,8 @@ class CommittedFolder:
         folder = self.share.folder / scope
         async with self._turn(scope):
             try:
-                return await self._commit(scope, deadline)
+                with self.sender.new_previews() as previews:
+                    return await self._commit(scope, deadline, previews)
             except ArtifactRefused as error:
                 raise ArtifactRefused(f"nothing in {folder} is committed: {error}") from None
             except OSError as error:
@@ -141,7 +145,7 @@ class CommittedFolder:
             del self._turns[finished]
             finished.set()
 
-    async def _commit(self, scope: str, deadline: float) -> Done:
+    async def _commit(self, scope: str, deadline: float, previews: PreviewOffers) -> Done:
         """Scan, copy, store and sign one commit. The caller holds the scope's turn."""
         commits, top = self._commits, self.share.folder
         # Only the records of a lost data folder show which files are leftovers. Signing waits for them too.
@@ -171,7 +175,7 @@ class CommittedFolder:
         # Make room: delete the private copies that earlier commits no longer need.
         await self.sender.tidy()
         with self.sender.new_prefix() as prefix:
-            commit.files = await self._copy(commit.files, prefix, deadline)
+            commit.files = await self._copy(commit.files, prefix, deadline, previews)
             lacks_room = not all(file.copy for file in commit.files.values())
             if lacks_room:
                 # Without private copies this commit may be lost, so let the previous one reach another
@@ -215,14 +219,16 @@ class CommittedFolder:
         names = sorted({record.name for record in self._query.listed(kind) if overlaps(scope, record.name)})
         return list(filter(None, (self._query.latest(kind, name) for name in names)))
 
-    async def _copy(self, files: dict[str, FileState], prefix: str, deadline: float) -> dict[str, FileState]:
+    async def _copy(
+        self, files: dict[str, FileState], prefix: str, deadline: float, previews: PreviewOffers
+    ) -> dict[str, FileState]:
         """Make the private copies, and return the files' states. One that does not fit has no `copy`.
 
         If space is short, ask the store to evict old versions, wait for that, and try once more. Nothing is
         evicted before the first attempt, because reflinks may succeed without any space.
         """
         copies, store, call = self.sender.copies, self._engine.store, self._readers.call
-        copied = await call(partial(copies.make, files, prefix))
+        copied = await self._copy_once(files, prefix, 0, previews)
         if all(file.copy for file in copied.values()):
             return copied
         needed = await call(partial(copies.room_needed, copied))
@@ -231,7 +237,21 @@ class CommittedFolder:
         with trio.move_on_at(min(deadline, trio.current_time() + _ROOM_TIMEOUT)):
             while await call(store.room) < needed:
                 await trio.sleep(POLL)
-        return await call(partial(copies.make, copied, prefix, first=len(files)))
+        return await self._copy_once(copied, prefix, len(files), previews)
+
+    async def _copy_once(
+        self, files: dict[str, FileState], prefix: str, first: int, previews: PreviewOffers
+    ) -> dict[str, FileState]:
+        """Copy durably what has no copy yet, numbered from `first`; return all states, the oldest first."""
+        copies, call = self.sender.copies, self._readers.call
+        small, large = copying_order(files)
+        files = await call(partial(copies.make, files, small, prefix, first))
+        for number, name in enumerate(large, first + len(small)):
+            files = await call(partial(copies.make, files, [name], prefix, number))
+            if name in files:
+                await self.sender.preview(previews, name, files[name])
+        await call(partial(copies.sync, files))
+        return dict(sorted(files.items(), key=lambda item: item[1].modified_ns))
 
     def _require_possible(self, listing: ScanResult, commit: Commit) -> None:
         """Raise `ArtifactRefused` for an unreadable file, or a name we may not publish."""

@@ -9,7 +9,7 @@ the name `step-100.pt` gets a tombstone. `Commits` decides when each is due.
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.signature import FINE_TICK
 from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.models import has_checkpoint_suffix
 from ringgossip.content.named_paths import link_metadata
@@ -25,9 +26,11 @@ from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed, RinggossipError, StoreError
 from ringgossip.folders.commits import WHOLE_FOLDER, Commit, Commits, FileState
 from ringgossip.folders.sharing.reading import Reading, Unfinished
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.commits.copies import PREFIX_BYTES, CommitCopies
 from ringgossip.node.engine import Engine
+from ringgossip.node.previews import PreviewOffers
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.node.secret_check import IsSecret
 from ringgossip.node.truncated_models import Expectation
@@ -82,6 +85,18 @@ class Sender:
         finally:
             self._being_copied.remove(prefix)
 
+    def new_previews(self) -> closing[PreviewOffers]:
+        """Return the previews of one commit. They end with the block, by which it should be signed."""
+        return closing(PreviewOffers(self._engine, self._publisher, self._workers))
+
+    async def preview(self, previews: PreviewOffers, name: str, file: FileState) -> None:
+        """Let a large file travel from its new copy, while the rest of its commit is copied and synced."""
+        if not file.copy or file.is_growing or KINDS[self._share.kind].live:
+            return
+        # A file that is hashed in the tick of its last write is hashed again for each use.
+        await trio.sleep(FINE_TICK / 1e9)
+        await previews.begin(self._checked_publication(name, file))
+
     async def accept(self, commit: Commit) -> Commit:
         """Check the files of a copied commit, and store it; return it, or the one that it was merged into.
 
@@ -89,10 +104,7 @@ class Sender:
         due at once, the files that were read for the check are handed over, and are not read again.
         """
         commits = self._commits
-        batch = [
-            replace(self._publication(name, file), expected=self._expectation(name, file))
-            for name, file in commit.files.items()
-        ]
+        batch = [self._checked_publication(name, file) for name, file in commit.files.items()]
         # The file `last` was deleted for `last/model.pt`. It will end first, so the two do not conflict.
         ending = {record.name for record, _ in commits.in_the_way(commit)}
         # For each file, an error or its hashed content (`Prepared`), which must be published or discarded.
@@ -147,6 +159,9 @@ class Sender:
         return replace(
             what, inside=share.folder, modified_ns=file.modified_ns, reading=Reading(link_to=file.link_to)
         )
+
+    def _checked_publication(self, name: str, file: FileState) -> Publication:
+        return replace(self._publication(name, file), expected=self._expectation(name, file))
 
     def _expectation(self, name: str, file: FileState) -> Expectation | None:
         """Return what the check for a truncated model compares this file with; None to skip that check.

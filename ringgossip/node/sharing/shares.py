@@ -26,6 +26,7 @@ from ringgossip.node.commits.listing import scope_of
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
+from ringgossip.node.previews import PreviewOffers
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.backlog import FIRST_PASSES
 from ringgossip.node.sharing.dedupe import SharedCopies
@@ -280,7 +281,9 @@ class Shares:
             new_tree=partial(self._new_tree, share.folder, nursery)
             if may_keep_listing(share, engine.config.share)
             else None,
-            previews=None if KINDS[share.kind].live else FolderPreviews(engine, self._publisher, readers),
+            previews=None
+            if KINDS[share.kind].live
+            else FolderPreviews(PreviewOffers(engine, self._publisher, readers)),
             renames=self._renames_of(share, nursery),
             unsent=self.unsent,
             copies=SharedCopies(share, engine, self._deliveries.local_games) if share.dedupe else None,

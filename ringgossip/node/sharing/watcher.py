@@ -9,7 +9,7 @@ While no file waits, and events report all changes, the next scan waits for one 
 
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing
 from functools import partial
 from heapq import nsmallest
@@ -206,7 +206,7 @@ class SharedFolder:
     async def _run(self, nursery: trio.Nursery) -> None:
         ended, is_first, poll_at = self._ended(), True, -math.inf
         is_far_ahead = self._names.records.is_far_ahead
-        backlog = PublishBacklog(self.settling, nursery, self.attempts.publish, is_far_ahead, self._copies)
+        backlog = PublishBacklog(self.settling, nursery, self._publish, is_far_ahead, self._copies)
         while True:
             started = trio.current_time()
             is_extra = started < poll_at and not self._scan_now.is_set()
@@ -236,6 +236,19 @@ class SharedFolder:
             if scan.error is None and self._is_idle():
                 poll_at = max(poll_at, await self._await_change())
             await self._await_next_scan(poll_at, now, scan.cooldown, follows_save=follows_save)
+
+    async def _publish(
+        self,
+        files: Mapping[str, Signature],
+        after: trio.Event | None,
+        signed: trio.Event | None,
+        earlier: Collection[str] | None,
+        is_batch: bool,
+    ) -> None:
+        is_save = earlier is not None
+        if is_save and self._previews is not None and self.saves is not None:
+            await self._previews.before_publishing(files, self.attempts)
+        await self.attempts.publish(files, after, signed, earlier, is_batch)
 
     async def _scan(self, nursery: trio.Nursery, *, is_first: bool) -> Scan:
         """Scan the folder, and begin to publish the last games of the files that have left it."""

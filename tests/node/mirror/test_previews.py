@@ -7,7 +7,10 @@ import pytest
 import trio
 
 from ringgossip.content.record import verify_record
+from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.mirror import schedule
+from ringgossip.node.commits.sending import Sender
+from ringgossip.node.sharing.attempts import Attempts
 from ringgossip.protocol import previews
 from ringgossip.storage.published import files
 from tests.helpers.virtual import virtual_time
@@ -288,3 +291,59 @@ async def test_shard_of_a_killed_save_is_deleted_when_the_next_save_begins(start
     write(a, "step-2/model.bin")
     await until_quiet(20)
     assert (tree(b), partials(b)) == (["models/step-2/model.bin"], [])
+
+
+def delay(patch: pytest.MonkeyPatch, owner: type, method: str, seconds: float) -> None:
+    """Let a step take as long as it does for many GB."""
+    original = getattr(owner, method)
+
+    async def slowly(*arguments):
+        await trio.sleep(seconds)
+        return await original(*arguments)
+
+    patch.setattr(owner, method, slowly)
+
+
+@on(a=TRAINER, b=READER)
+async def test_first_file_of_a_complete_save_travels_while_the_last_is_hashed(start, a, b) -> None:
+    await begin_save(a, "model-5.bin", "optimizer-5.bin")
+    await until_quiet(20)
+    with pytest.MonkeyPatch.context() as patch:
+        delay(patch, Attempts, "publish", 4)
+        await begin_save(a, "model-6.bin", "optimizer-6.bin")
+        assert (received(b), len(tree(b))) == (3 * SIZE, 2)
+        await until_quiet(20)
+    assert delivered(b, "model-6.bin") == weights("model-6.bin")
+    assert (received(b), len(tree(b)), partials(b), problems(a)) == (4 * SIZE, 4, [], {})
+
+
+COMMITTING = {"share": [MODELS | {"mirror": True, "commits": True}], "copies": 1}
+
+
+@on(a=COMMITTING, b=READER)
+async def test_commit_travels_from_its_copies_before_it_is_stored_and_is_hashed_once(start, a, b) -> None:
+    await begin_save(a, "model.bin", "optimizer.bin")
+    assert received(b) == 0
+    hashed, hashing = [], files.Hashing
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(files, "Hashing", lambda *arguments: hashed.append(arguments) or hashing(*arguments))
+        delay(patch, Sender, "accept", 4)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(a.peer.commit, a.work / "models")
+            await trio.sleep(3)
+            assert (received(b), tree(b), b.peer.artifacts()) == (2 * SIZE, [], [])
+        write(a, "model.bin", weights("the next save"))
+        await until_quiet(20)
+    assert delivered(b, "model.bin") == weights("model.bin")
+    assert (len(hashed), received(b), partials(b), problems(b)) == (2, 2 * SIZE, [], {})
+
+
+@on(a=COMMITTING, b=READER)
+async def test_refused_commit_leaves_nothing_of_its_previews(start, a, b) -> None:
+    await begin_save(a, "model.bin")
+    write(a, "optimizer.pt", b"PK\x03\x04" + weights("optimizer", 2 * SIZE))
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(ArtifactRefused, match=r"optimizer\.pt"):
+        delay(patch, Sender, "accept", 4)
+        await a.peer.commit(a.work / "models")
+    await until_quiet(20)
+    assert (received(b), tree(b), partials(b), list(a.data.glob("commits/*/*"))) == (SIZE, [], [], [])
