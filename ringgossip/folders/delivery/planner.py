@@ -407,7 +407,7 @@ class Planner:
         - `HELD`: the path would change, but a pointer names its file, or other files must come first.
         - `RENAMED`: the file stays until its content is here under its new name.
         - `REMOVE`: the driver deletes the file.
-        - `LATER`: the driver tries again, because the first read of the bucket may find a later version.
+        - `LATER`: the driver tries again, for example because the first read of the bucket is under way.
         """
         decision = self._decide(slot, rule, now, mirrored)
         if isinstance(decision, PutVersion):
@@ -553,6 +553,8 @@ class Planner:
             chosen = chosen if latest is None else WhenMissing.HELD
         if chosen is WhenMissing.REMOVE and self._may_be_last_model(entry):
             return WhenMissing.LEAVE  # The driver's periodic check of delivered paths marks it again.
+        if chosen is WhenMissing.REMOVE and not entry.is_link and self._saves.awaits_new_index(entry.key):
+            return WhenMissing.LATER
         return chosen
 
     def _is_expired_copy(self, entry: DeliveredPath) -> bool:

@@ -180,6 +180,22 @@ class SaveDeliveries:
             self._by_step.setdefault(obstacle.step.folder, {})[slot] = None
         return decision
 
+    def awaits_new_index(self, shard: ArtifactKey) -> bool:
+        """Return whether an ended shard must stay, because the folder still has the index of its save.
+
+        A trainer overwrites four shards with three. Their names differ, so the old ones end as soon as the
+        new save is on this node, which may be before it is delivered.
+        """
+        index = shard._replace(name=index_of(shard.name) or shard.name)
+        slot = None if index == shard else self._folder.slot_of(index)
+        entry = None if slot is None else self._folder.entry(slot)
+        if slot is None or entry is None or entry.is_away or entry.key != index:
+            return False
+        newest = self._query.record(index)
+        if newest is None or self._query.is_unlisted(index):
+            return False
+        return not self._folder.has(slot, newest.root.hex())
+
     def forget(self, slot: Slot) -> None:
         """Note that a slot waits for no save."""
         self._waiting.pop(slot, None)

@@ -61,6 +61,8 @@ def _why_by_index(shard: str, found: Mapping[str, Signature], records: ShareReco
     newer_than_index = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
     if shard not in newer_than_index or newer_than_index == shards:
         return ""
+    if missing := [name for name in shards if name not in found]:
+        return f"its save lacks {missing[0]}"
     return f"only some shards were saved again; if they belong together, touch {index}"
 
 

@@ -84,7 +84,7 @@ class WhenMissing(Enum):
     REMOVE = auto()
     HELD = auto()  # It would be replaced or removed, but a delivered pointer names it.
     RENAMED = auto()  # Remove it once its content is there under the new name.
-    LATER = auto()  # The first read of the bucket may still find a later version.
+    LATER = auto()  # Decide again soon. For example, the bucket may still show a later version.
 
 
 class Choice:

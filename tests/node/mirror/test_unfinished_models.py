@@ -128,3 +128,11 @@ async def test_save_in_fewer_shards_is_sent_at_once_and_without_a_warning(run: R
         await trio.sleep(3 if count == 3 else 10)
     assert {*paths("step-4", *shards, INDEX)} <= files(run)
     assert problems(run.a).keys() == {"cluster_too_small"}
+
+
+@on_peers()
+async def test_killed_save_in_fewer_shards_names_the_missing_one(run: Run) -> None:
+    await run.save(*paths("policy", *SHARDS), rest=0)
+    await write_index(run, "policy")
+    await run.save(*(f"policy/model-0000{number}-of-00003.bin" for number in (1, 2)), rest=LONG)
+    assert "lacks policy/model-00003-of-00003.bin" in run.problem("not_published")
