@@ -410,11 +410,16 @@ class Store:
             self._publishing.private_copies.make_queued()
         self._expand_predecessors()
 
-    def move_source(self, record: Record, copy: Path, path: Path, signature: Signature) -> None:
-        """Switch from a commit's `copy` to the user's file, if that still has this signature."""
-        if move_source(self._holdings, self._sources, record, copy, path, signature):
-            self._publishing.private_copies.committed(record, path, signature.inode)
-            self.keep_copies()
+    def move_source(
+        self, record: Record, copy: Path, path: Path, signature: Signature, *, is_overwritten: bool
+    ) -> None:
+        """Switch from a commit's `copy` to the user's file, if that still has this signature.
+
+        If the program's saves overwrite that file in place, the store takes the copy over.
+        """
+        if move_source(self._holdings, self._sources, record, copy, path, signature) and is_overwritten:
+            self._index.ask(lambda _: None)  # After a crash, the index must not name the copy's old path.
+            self._publishing.private_copies.keep_from_commit(record, copy)
 
     def rescue(self, record: Record) -> None:
         """Copy a deleted file that we still have open, so that it can be delivered and outlives a restart."""

@@ -61,6 +61,8 @@ class Sender:
         # The commits for `run` to sign, each with those of its files that are hashed already, by name.
         self._due: list[tuple[Commit, Mapping[str, Prepared]]] = []
         self._being_copied: set[str] = set()  # see `new_prefix`
+        self._inodes: dict[str, int] = {}  # of the user's files, when each was last signed
+        self._overwritten: set[str] = set()  # the names among those whose inode was the same the time before
         self._restored: list[Commit] = []  # the unsigned commits that the journal had at the start
 
     async def restore(self) -> None:
@@ -267,6 +269,18 @@ class Sender:
             self._raise_first(batch, await self._publisher.publish(batch, self._workers, math.inf))
         self.failures.pop(commit.scope, None)
         commits.signed(commit, trio.current_time())
+        self._note_inodes(commit)
+
+    def _note_inodes(self, commit: Commit) -> None:
+        for name, file in commit.files.items():
+            if self._inodes.get(name) == file.signature.inode:
+                self._overwritten.add(name)
+            else:
+                self._overwritten.discard(name)
+            self._inodes[name] = file.signature.inode
+        for name in commit.deleted:
+            self._inodes.pop(name, None)
+            self._overwritten.discard(name)
 
     async def tidy(self) -> None:
         """Delete the private copies that are no longer needed.
@@ -298,8 +312,7 @@ class Sender:
             if record is not None and commits.may_release_copy(record):
                 source = (self._share.folder / name).absolute()
                 # `move_source` does nothing if the user's file has changed since the commit.
-                jobs.append(
-                    partial(store.move_source, record, self.copies.folder / file.copy, source, file.signature)
-                )
+                move = partial(store.move_source, is_overwritten=name in self._overwritten)
+                jobs.append(partial(move, record, self.copies.folder / file.copy, source, file.signature))
         await self._workers.call(lambda: [job() for job in jobs])
         await self._workers.call(partial(self.copies.tidy, signed))

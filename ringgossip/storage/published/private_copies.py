@@ -49,8 +49,8 @@ _MAX_EARLY_BYTES: Final = 16 << 20  # Copying a larger file before it is signed 
 class _Reason(Enum):
     OVERWRITTEN = auto()
     CLOSED = auto()
-    # Only its second save shows whether a program overwrites, and then the first is gone. And a commit's own
-    # copy goes once it is sent.
+    # Only its second save shows whether a program overwrites, and then the first is gone. Also a commit's
+    # own copy, once it is sent.
     PRECAUTION = auto()
 
 
@@ -64,7 +64,6 @@ class PrivateCopies:
         self._queue: deque[tuple[Record, _Reason]] = deque(maxlen=_MAX_QUEUED)
         self._unpublished: dict[Path, bytes] = {}  # the roots for `is_overwritten`
         self._lock = Lock()
-        self._committed: dict[Path, int] = {}  # the inodes of the user's files
         self._optional: dict[StoredFile, tuple[StoredFile, _Reason]] = {}  # those that go, with their sources
 
     def is_overwritten(self, source: StoredFile, *, has_changed_in_place: bool) -> bool:
@@ -113,13 +112,22 @@ class PrivateCopies:
         elif is_new_model(record) and may_be_saved_again:
             self._queue.append((record, _Reason.PRECAUTION))
 
-    def committed(self, record: Record, path: Path, inode: int) -> None:
-        """Queue a version that the user's file serves from now on, if it was overwritten in place."""
-        is_overwritten = self._committed.get(path) == inode
-        put_newest(self._committed, path, inode, _MAX_QUEUED)
+    def keep_from_commit(self, record: Record, path: Path) -> None:
+        """Take over a commit's copy at `path`, of a version that the user's file serves from now on. Blocks.
+
+        The next save will overwrite that file, perhaps before we could copy it again as a delta base.
+        """
+        source = self._holdings.table.version(record)
         has_copy = len(self._holdings.table.stored_files(record.root)) > 1
-        if is_overwritten and not has_copy and may_have_weights(record):
-            self._queue.append((record, _Reason.PRECAUTION))
+        if source is None or has_copy or not self._space.allows_reserve(source.size):
+            return
+        target = self._temporary_path().with_suffix(".copy")
+        with contextlib.suppress(OSError, StoreError):
+            path.rename(target)
+            copy = _stored_copy(source, target, source.signature)
+            copy.signature = copy.inspect()[0] or copy.signature
+            if self._register(record, copy):
+                self._note_optional(copy, source, _Reason.PRECAUTION)
 
     def make_queued(self) -> None:
         """Copy the queued versions, the latest first. Blocks."""
@@ -140,8 +148,11 @@ class PrivateCopies:
 
     def _make_optional(self, record: Record, source: StoredFile, reason: _Reason) -> None:
         if (copy := self._make(record, source)) is not None:
-            copy.read_at = monotonic()
-            self._optional[copy] = source, reason
+            self._note_optional(copy, source, reason)
+
+    def _note_optional(self, copy: StoredFile, source: StoredFile, reason: _Reason) -> None:
+        copy.read_at = monotonic()
+        self._optional[copy] = source, reason
 
     def rescue(self, record: Record) -> None:
         """Move a deleted file's version from our descriptor to a copy, if that fits. Blocks."""

@@ -1,18 +1,22 @@
 """A mirror with `commits: true`, on real peers in virtual time."""
 
 import gzip
+import json
 import os
 import shutil
 import sqlite3
 from contextlib import closing
+from random import Random
 from unittest.mock import patch
 
 import pytest
 import trio
 
 from ringgossip.errors import ArtifactRefused, StoreError, TimedOut, UsageError
+from ringgossip.folders.delivery.saves import SaveDeliveries
 from ringgossip.node.commits import folder as commits_folder
 from ringgossip.storage.delivery import delivery
+from ringgossip.storage.published.private_copies import PrivateCopies
 from tests.helpers.mirrors.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write
 from tests.helpers.virtual.programs import archive
 from tests.helpers.virtual.scenarios import MODELS, on, problems
@@ -226,7 +230,7 @@ def test_copies_for_a_slow_inbox_leave_room_for_the_next_commit(tmp_path, rotate
 async def test_commit_that_had_no_room_and_was_overwritten_holds_up_no_later_one(start, a, b):
     await trio.sleep(2)
     a.peer._engine.store.room = lambda: 0
-    a.peer._engine.store._space.allows_reserve = lambda _: False  # Nor can the store copy it later.
+    a.peer._engine.store._space.allows_reserve = lambda *_: False  # Nor can the store copy it later.
     with patch("ringgossip.node.commits.copies.clone", return_value=False):
         with pytest.raises(TimedOut, match="the commit is lost"):
             await commit(a, "w", size=8_000_000, timeout=2)
@@ -435,3 +439,39 @@ async def test_symlink_that_is_listed_as_a_folder_stays_a_copy(start, a, b):
             await commit(a, f"{step}/w", rest=20)
         assert shown(b)["last/w"] == shown(a)[f"{step}/w"]
         assert not (b.work / "models/last").is_symlink()
+
+
+@pytest.mark.slow
+@pair
+async def test_copy_of_an_overwritten_model_stays_as_the_base_of_the_next_delta(start, a, b):
+    weights = bytearray(b"weights" + Random(1).randbytes(3_000_000))
+    with patch.object(PrivateCopies, "make_queued"):  # The next save comes before any background copy.
+        for step in range(3):
+            weights[100::10_000] = bytes([step]) * len(weights[100::10_000])
+            write(a, "w.bin", content=weights)
+            before = b.peer.status()["counters"].get("chunk_bytes_received", 0)
+            await commit(a, rest=5)
+    assert shown(b) == shown(a)
+    assert b.peer.status()["counters"]["chunk_bytes_received"] - before < 100_000
+
+
+@pytest.mark.slow
+@pair
+async def test_old_shards_stay_until_their_index_is_replaced(start, a, b):
+    def save(count):
+        shards = [f"model-{number + 1:05}-of-{count:05}.bin" for number in range(count)]
+        write(a, *shards)
+        write(a, "model.bin.index.json", content=json.dumps({"weight_map": dict(enumerate(shards))}).encode())
+        return shards
+
+    old = save(4)
+    await commit(a)
+    delete(a, *old)
+    save(3)
+    with patch.object(
+        SaveDeliveries, "_awaits_shards", lambda self, record, _: record.name.endswith(".json")
+    ):
+        await commit(a, rest=10)  # The new index is late.
+        assert set(old) <= shown(b).keys()
+    await trio.sleep(20)
+    assert shown(b) == shown(a)
