@@ -27,6 +27,7 @@ from ringgossip.protocol.core import LINK, NEVER, Draft, Out, Send
 from ringgossip.protocol.policy.quotas import charge_of
 from ringgossip.wire.messages import Preview
 
+PREVIEW_FROM: Final = 8 << 20  # bytes. A smaller file arrives soon enough after its save.
 MAX_PREVIEWS: Final = 32  # that a reader holds, and that a shared folder offers
 _LIFETIME: Final = 600.0  # seconds for which a reader awaits the signed record
 _CHECK_INTERVAL: Final = 1.0

@@ -35,9 +35,9 @@ from ringgossip.folders.mirror.unsent import Unsent
 from ringgossip.folders.sharing.early import QUIET_SECONDS
 from ringgossip.folders.sharing.reading import Reading
 from ringgossip.folders.sharing.settling import Settling
+from ringgossip.protocol.previews import PREVIEW_FROM
 
 _MAX_LOG_BYTES: Final = 64 << 20  # A log is copied for each save. A larger one waits until it settles.
-PREVIEW_FROM: Final = 8 << 20  # bytes. A smaller file arrives soon enough after its save.
 _MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
 
 

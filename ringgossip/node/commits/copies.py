@@ -24,11 +24,10 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import open_reading, size_with_wal
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.commits import FileState
-from ringgossip.folders.mirror.schedule import PREVIEW_FROM
 from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.node.commits.listing import folder_state
 from ringgossip.node.sharing.selection import excluded_inside
-from ringgossip.protocol.previews import MAX_PREVIEWS
+from ringgossip.protocol.previews import MAX_PREVIEWS, PREVIEW_FROM
 from ringgossip.storage.files.disk import clone, copy_for_sync, set_mtime, sync_folder
 from ringgossip.storage.files.folders import remove_all, scan
 from ringgossip.storage.files.group_sync import GroupSync

@@ -9,10 +9,9 @@ import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.mirror.schedule import PREVIEW_FROM
 from ringgossip.node.previews import PreviewOffers
 from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.protocol.previews import MAX_PREVIEWS
+from ringgossip.protocol.previews import MAX_PREVIEWS, PREVIEW_FROM
 
 
 class FolderPreviews:

@@ -8,7 +8,6 @@ import trio
 
 from ringgossip.content.record import verify_record
 from ringgossip.errors import ArtifactRefused
-from ringgossip.folders.mirror import schedule
 from ringgossip.node.commits.sending import Sender
 from ringgossip.node.sharing.attempts import Attempts
 from ringgossip.protocol import previews
@@ -21,7 +20,7 @@ from tests.helpers.virtual.scenarios import MODELS, on, problems, tree
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
-SIZE = schedule.PREVIEW_FROM + 100
+SIZE = previews.PREVIEW_FROM + 100
 TRAINER = {"share": [MODELS | {"mirror": True}], "copies": 1}
 READER = {"deliver": [MODELS], "copies": 1}
 
