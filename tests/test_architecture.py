@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -35,9 +36,12 @@ FLOORS = (
     ("results", "weights"),
     ("wire",),
     ("protocol",),
+    ("net", "storage"),
+    ("live", "bucket", "queues"),
+    ("runtime",),
     ("folders",),
-    ("net", "storage", "collecting", "bucket"),
-    ("api", "queues"),
+    ("checkpoints", "games"),
+    ("api", "capabilities"),
     ("node", "simulation"),
     ("client", "service"),
     ("embedded",),
@@ -47,17 +51,21 @@ FLOORS = (
 )
 FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in rooms}
 
+CAPABILITIES = ("live", "bucket", "queues", "folders", "checkpoints", "games")
+
 # The packages of `protocol/replicas/`, lowest first.
-REPLICA_LAYERS = ("holdings", "assignment", "removal", "history", "deleted_games", "redundancy")
+REPLICA_LAYERS = ("holdings", "assignment", "removal", "history", "redundancy")
 
 IMPURE = frozenset({"trio", "socket", "time", "os", "pathlib", "threading", "random"})
-PURE_ROOMS = ("folders", "protocol", "wire", "content")
+PURE_ROOMS = ("protocol", "wire", "content")
 # Validators of artifact kinds read the user's files.
 ALLOWED = {"ringgossip.content.kinds": frozenset({"os", "pathlib"})}
 
 # What other packages may import from `protocol/peer/`: the core, and the types that its queries use.
 CORE = "ringgossip.protocol.peer."
-CORE_EXPORTS = frozenset({"PeerCore", "queries.Queries", "queries.MemberQueries", "bounds.Excess"})
+CORE_EXPORTS = frozenset(
+    {"Capabilities", "PeerCore", "queries.Queries", "queries.MemberQueries", "bounds.Excess"}
+)
 
 STOPWATCHES = frozenset({"time.monotonic", "time.perf_counter", "time.process_time", "time.thread_time"})
 POLLERS = frozenset({"until", "until_async", "wait_until", "eventually"})
@@ -171,6 +179,22 @@ def reach_ins(module: Module) -> list[str]:
     return [f"{module.name}:{line}: {what}: use an input of PeerCore, or add a query" for line, what in found]
 
 
+def imports_past_interfaces(module: Module) -> list[str]:
+    """Return where `runtime/` or a capability imports what another capability keeps to itself."""
+    if module.room not in (*CAPABILITIES, "runtime"):
+        return []
+    found = []
+    for line, target in imports(module):
+        top, room, inner = [*target.split(".", 2), "", ""][:3]
+        if top != "ringgossip" or room not in CAPABILITIES or room == module.room:
+            continue
+        package = import_module(f"ringgossip.{room}")
+        offered = (*getattr(package, "INTERFACE", ()), *getattr(package, "__all__", ()))
+        if not any(f"{inner}.".startswith(f"{name}.") for name in offered):
+            found.append(f"{module.name}:{line}: {target} is not in the INTERFACE of {room}")
+    return found
+
+
 def style_violations(module: Module) -> list[str]:
     found = []
     if not (ast.get_docstring(module.tree) or "").strip():
@@ -264,6 +288,11 @@ def test_other_packages_use_only_inputs_and_queries_of_the_core() -> None:
     assert [line for module in MODULES for line in reach_ins(module)] == []
 
 
+@pytest.mark.slow
+def test_capabilities_import_each_other_only_through_their_interfaces() -> None:
+    assert [line for module in MODULES for line in imports_past_interfaces(module)] == []
+
+
 def test_replica_packages_import_only_lower_ones() -> None:
     prefix = "ringgossip.protocol.replicas."
 
@@ -282,7 +311,7 @@ def test_replica_packages_import_only_lower_ones() -> None:
 
 def test_snapshot_helper_imports_neither_certificates_nor_settings() -> None:
     """Each player runs that process, and they would double the time of its start."""
-    code = "import sys, ringgossip.storage.snapshots.process; print(*sys.modules)"
+    code = "import sys, ringgossip.live.snapshots.process; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert {"sqlite3", "cryptography", "ringgossip.config"}.intersection(imported) == {"sqlite3"}
 
@@ -363,6 +392,12 @@ def test_downward_import_is_allowed(name: str, text: str) -> None:
     assert floor_violations(module(name, text)) == []
 
 
+def test_import_past_an_interface_is_detected() -> None:
+    text = "from ringgossip.folders.writing.ledger import Ledger"
+    assert imports_past_interfaces(module("ringgossip.games.collector", text))
+    assert not imports_past_interfaces(module("ringgossip.node.peer", text))
+
+
 def test_relative_imports_are_resolved() -> None:
     inside = module("ringgossip.wire", "from . import codec", is_package=True)
     assert list(imports(inside)) == [(1, "ringgossip.wire.codec")]
@@ -428,13 +463,17 @@ def test_import_cycle_is_detected() -> None:
 
 def test_commits_import_nothing_that_observes() -> None:
     observing = re.compile(
-        r"\.folders\.(mirror|sharing\.(?!reading))|\.node\.sharing\.(?!scanning|skipped|selection)"
+        r"\.rules\.(mirror|sharing)\.|\.sharing\.(?!interfaces|scanning|skipped|selection)"
     )
-    drivers = ("ringgossip.node.publisher", "ringgossip.node.sharing.scanning", "ringgossip.node.commits.")
+    drivers = (
+        "ringgossip.folders.publishing.publisher",
+        "ringgossip.folders.sharing.scanning",
+        "ringgossip.checkpoints.commits.",
+    )
     rules = (
-        "ringgossip.folders.commits",
-        "ringgossip.folders.tombstones",
-        "ringgossip.folders.save_manifests",
+        "ringgossip.checkpoints.rules.commits",
+        "ringgossip.folders.rules.tombstones",
+        "ringgossip.folders.rules.save_manifests",
     )
     used = [
         name for module in MODULES if module.name.startswith(drivers + rules) for _, name in imports(module)

@@ -48,6 +48,13 @@ def test_every_path_on_the_page_exists(page: str, min_paths: int) -> None:
     assert [path for path in wrong_paths(text) if path != "node.yaml"] == []
 
 
+@pytest.mark.parametrize("room", ["live", "bucket", "queues", "folders", "checkpoints", "games"])
+def test_capability_describes_its_way_through_real_files(room: str) -> None:
+    text = (PACKAGE / room / "__init__.py").read_text(encoding="utf-8")
+    assert len(paths_of(text)) > 10
+    assert [path for path in wrong_paths(text) if not (PACKAGE / room / path).exists()] == []
+
+
 def test_every_package_is_on_the_map() -> None:
     assert {"protocol/", "storage/"} <= rooms(PACKAGE)
     assert missing_rooms(MAP.read_text(encoding="utf-8"), PACKAGE) == []

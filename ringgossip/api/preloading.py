@@ -15,7 +15,7 @@ _MODULES: Final = (
     "ringgossip._base.locations",
     "ringgossip._base.log",
     "ringgossip.client",
-    "ringgossip.collecting.reading",
+    "ringgossip.games.collecting.reading",
     "ringgossip.config.environment",
     "ringgossip.config.yaml_nodes",
     "ringgossip.events",

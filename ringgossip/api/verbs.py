@@ -33,8 +33,8 @@ from ringgossip.results import (
 )
 
 if TYPE_CHECKING:
-    from ringgossip.collecting.reading import Collected
     from ringgossip.config import PeerConfig
+    from ringgossip.games.collecting.reading import Collected
 
 
 class Verbs:
@@ -190,7 +190,7 @@ class Verbs:
         For another collected `table`, pass the values of its partition columns as `by`.
         Raises `OperationFailed` if `collect:` is off.
         """
-        from ringgossip.collecting.reading import pick
+        from ringgossip.games.collecting.reading import pick
 
         return pick(self.status().get("collected"), board_type, num_players, table, by)
 

@@ -17,13 +17,7 @@ from typing import Final
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
 from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
-from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import partners_of
-from ringgossip.content.shards import index_of, save_of, shard_count, shard_names
-from ringgossip.errors import OperationFailed, PeerMisbehaved
-from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import (
+from ringgossip.bucket.rules.jobs import (
     UNCOUNTED,
     Announce,
     Describe,
@@ -31,8 +25,14 @@ from ringgossip.protocol.bucket.jobs import (
     Head,
     Names,
     Scanned,
-    StoredVersions,
 )
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.saves import partners_of
+from ringgossip.content.shards import index_of, save_of, shard_count, shard_names
+from ringgossip.errors import OperationFailed, PeerMisbehaved
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.replicas.holdings.bucket_contents import StoredVersions
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object

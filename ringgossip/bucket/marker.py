@@ -26,11 +26,11 @@ from typing import Final, Protocol
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import BucketError, Missing, Refused, listing
 from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.rules import jobs
+from ringgossip.bucket.rules.jobs import Failed, FailureSource, Job, Result, Scanned
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.files import write_atomic
-from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Job, Result, Scanned
 
 _ID: Final = "[0-9a-f]{16}"
 _KEY: Final = re.compile(f"{layout.IDENTITY}/({_ID})-({_ID})")

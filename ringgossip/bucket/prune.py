@@ -1,4 +1,4 @@
-"""`prune: true`: the only code that deletes in a bucket. `protocol/bucket/pruning.py` has the rule.
+"""`prune: true`: the only code that deletes in a bucket. `bucket/rules/pruning.py` has the rule.
 
 It reads listings and records, and no content. A chain goes only if this cluster signed all its records.
 Content is deleted before record objects, so an interrupted run is finished by the next one.
@@ -12,10 +12,10 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import listing, prefetched
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
+from ringgossip.bucket.rules.jobs import Prune, Unproven
+from ringgossip.bucket.rules.pruning import Chain, bases_to_leave, count_unproven, is_spared, removable
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Prune, Unproven
-from ringgossip.protocol.bucket.pruning import Chain, bases_to_leave, count_unproven, is_spared, removable
 
 
 def prune(index: Index, job: Prune, require_present: Callable[[Record], object]) -> Unproven | None:

@@ -20,13 +20,13 @@ from ringgossip.bucket.download import Content, Download, local_manifest, requir
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
 from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
+from ringgossip.bucket.rules.jobs import Rebase, Upload, Uploaded
 from ringgossip.content.descent import Descent, deleted_between, descent, has_deleted_games_of
 from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Rebase, Upload, Uploaded
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 # A new base is due when restoring the patches would cost more than downloading it. Each patch costs its bytes
@@ -40,7 +40,7 @@ _PIECE: Final = 2**20
 
 
 class Ledger(Protocol):
-    """Learns the games of the versions that are uploaded. See `collecting/ledger.py`."""
+    """Learns the games of the versions that are uploaded. See `games/collecting/ledger.py`."""
 
     def forget(self, record: Record) -> None: ...
 

@@ -17,12 +17,7 @@ from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.index import Damaged, Index, Throttle, unthrottled
 from ringgossip.bucket.patches import remove_unused_digests
 from ringgossip.bucket.prune import prune
-from ringgossip.bucket.s3 import S3Backend
-from ringgossip.bucket.upload import Ledger, Uploader
-from ringgossip.config.bucket import Bucket
-from ringgossip.content.record import Record
-from ringgossip.errors import OperationFailed
-from ringgossip.protocol.bucket.jobs import (
+from ringgossip.bucket.rules.jobs import (
     Announce,
     Audit,
     Describe,
@@ -39,6 +34,11 @@ from ringgossip.protocol.bucket.jobs import (
     Upload,
     Verify,
 )
+from ringgossip.bucket.s3 import S3Backend
+from ringgossip.bucket.upload import Ledger, Uploader
+from ringgossip.config.bucket import Bucket
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
 
 _SMALL_REQUESTS_AT_ONCE: Final = 8
 _MAX_PLANNED: Final = 16

@@ -26,7 +26,7 @@ def collected_command(
 
     With --since, also list every game added or changed after that sequence number, oldest first.
     """
-    from ringgossip.collecting.reading import Collected, board_stem
+    from ringgossip.games.collecting.reading import Collected, board_stem
 
     with local_client(data) as client:
         collected = client.status().get("collected")

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.text import bytes_text, quoted
 from ringgossip.config import PeerConfig
-from ringgossip.node.shared_disk import mount_of
-from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.folders.sharing.scanning import scan_folder
+from ringgossip.runtime.shared_disk import mount_of
 from ringgossip.storage.files.disk import disk_use
 
 LAYERS: Final = ("overlay", "aufs")  # the file systems of a container's own layer

@@ -58,10 +58,10 @@ from ringgossip.node.monitoring.file_names import locale_problem
 from ringgossip.node.monitoring.membership_problems import address_taken
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.results import folders_to_json
-from ringgossip.node.seed_names import addresses_of
 from ringgossip.problems import ERROR, HEALTHY, Problem
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.receiving_rules import disk_stops
+from ringgossip.runtime.seed_names import addresses_of
 from ringgossip.storage.files.disk import disk_use
 from ringgossip.storage.files.openers import why_readers_are_unknown
 from ringgossip.storage.files.private_folders import stated

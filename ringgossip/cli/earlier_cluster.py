@@ -79,8 +79,8 @@ def _is_marked(folder: Path) -> bool:
 
 def _written_here(share: ShareFolder) -> Iterator[Path]:
     """Yield the files that have not brought their modification time along."""
-    from ringgossip.node.sharing.preexisting_files import was_written_here
-    from ringgossip.node.sharing.scanning import scan_folder
+    from ringgossip.folders.sharing.preexisting_files import was_written_here
+    from ringgossip.folders.sharing.scanning import scan_folder
 
     with suppress(OSError):
         for name, signature in scan_folder(share):

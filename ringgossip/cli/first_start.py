@@ -7,8 +7,8 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.text import bytes_text, count_text
 from ringgossip.config import ShareFolder
 from ringgossip.filters import globs_of
+from ringgossip.folders.sharing.scanning import scan_folder
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.scanning import scan_folder
 
 _BYTES_PER_FILE: Final = 8192  # its rows in the index, and the rest of its last block; an estimate
 

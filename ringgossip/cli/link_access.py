@@ -16,7 +16,7 @@ from typing import Final
 
 from ringgossip._base.progress import advancing
 from ringgossip.config import PeerConfig
-from ringgossip.folders.delivery.links import may_link
+from ringgossip.folders.rules.delivery.links import may_link
 from ringgossip.storage.files.openers import is_on_volume
 
 _MAX_PATHS: Final = 1000  # searched for a delivered symlink

@@ -187,7 +187,7 @@ def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[s
 
 def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
     """Raise `UsageError` if one of `shares` would publish this node's keys."""
-    from ringgossip.node.sharing.selection import Selection
+    from ringgossip.folders.sharing.selection import Selection
 
     for share in shares:
         top, selection = share.folder.resolve(), Selection(share.match, share.exclude)

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
     from ringgossip.cli.event_summary import EventSummary
     from ringgossip.config import PeerConfig
-    from ringgossip.node.event_listeners import EventQueue, Selects
     from ringgossip.node.joining import Joining
     from ringgossip.node.peer import Peer
+    from ringgossip.runtime.event_listeners import EventQueue, Selects
 
 _ALONE_WARNING_DELAY = 10.0  # seconds until a peer that has found no other member logs a warning
 _ALONE_POLL = 0.5

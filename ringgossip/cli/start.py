@@ -61,7 +61,7 @@ from ringgossip.identity.tokens import (
 )
 from ringgossip.kind_names import kind_or_name
 from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
-from ringgossip.node.own_address import own_addresses
+from ringgossip.runtime.own_address import own_addresses
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer

@@ -2,7 +2,7 @@
 
 A holder publishes an extract as games of its own, so repair, drains and the bucket treat it
 like any other database. Its name begins with that of its source, which keeps it under the same read rights,
-and does not end in `.db`. `protocol/replicas/deleted_games/extraction.py` decides when one is made.
+and does not end in `.db`. `games/rules/deleted_games/extraction.py` decides when one is made.
 """
 
 import re

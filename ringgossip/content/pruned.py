@@ -1,7 +1,8 @@
 """Recognise a *pruned* version: what is left of a checkpoint folder after its trainer has deleted a part.
 
 verl deletes `actor/` from `global_step_1/`, and leaves that step's `data.pt`. The folder is one artifact, so
-its mirror publishes the rest as the next version (`folders/mirror/mirror.py`). That version is no new save:
+its mirror publishes the rest as the next version (`checkpoints/rules/mirror/mirror.py`). That version is no
+new save:
 
 - Its partners are its successors, so a reader keeps the whole version until it has a later checkpoint.
 - Holders keep the whole version only within the limits of their history, and not as an undo copy.

@@ -129,7 +129,7 @@ class VersionAttributes(NamedTuple):
         published_at: Unix milliseconds; 0: unknown.
         modified_ns: The mtime of the source, or of a folder's newest file; 0: unknown.
         preexisting: The source was already there when its shared folder was first scanned.
-        anchor: Marks a routine version (`protocol/live_updates/`), and names the last one that was not.
+        anchor: Marks a routine version (`live/rules/`), and names the last one that was not.
 
     Expiry and withdrawal:
         lifetime: Seconds from `published_at` until the artifact expires; 0: never.
@@ -467,7 +467,7 @@ class Record:
 
     @property
     def is_routine(self) -> bool:
-        """Whether it only continues a live file, and is not gossiped (`protocol/live_updates/`)."""
+        """Whether it only continues a live file, and is not gossiped (`live/rules/`)."""
         return self.attrs.anchor != 0 and KINDS[self.kind].live
 
     @property

@@ -1,7 +1,8 @@
 """How records state what was saved together, and which versions therefore make whole saves.
 
 Weights load beside the optimizer state of another step without any error. Only the author knows that two
-files belong together (`folders/mirror/saves.py`, `folders/commits.py`), so it states that in `partners`:
+files belong together (`checkpoints/rules/mirror/saves.py`, `checkpoints/rules/commits.py`), so it states that
+in `partners`:
 
 - A version names the other files of its save.
 - A tombstone lists the files that replace the deleted one.

@@ -1,1 +1,1 @@
-"""A running peer: the engine that drives the protocol, the API, shared folders and background tasks."""
+"""A running peer: builds the capabilities on an engine, and has the verbs and the background tasks."""

@@ -20,10 +20,10 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import allows_kind
-from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.protocol.core import FolderMessage
 from ringgossip.protocol.membership.node_metadata import kinds_of
+from ringgossip.runtime.engine import Engine
 from ringgossip.wire.messages import MAX_FOLDER_ROWS, MAX_FOLDER_TEXT, FolderListed, FolderWanted
 
 _REPEAT_SECONDS: Final = 1.0

@@ -14,8 +14,8 @@ from ringgossip.errors import OperationFailed
 from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.readers import Reader
 from ringgossip.net.tls import HttpsPort
-from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import NEVER
+from ringgossip.runtime.engine import Engine
 
 Spans = Sequence[tuple[int, int]]
 _Reading = trio.MemoryReceiveChannel[memoryview | Exception]

@@ -13,10 +13,10 @@ import trio
 
 from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
 from ringgossip._base.paths import exists, is_dir
-from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.catch_up import ABILITIES, CatchUp
 from ringgossip.protocol.flag_rows import Newcomer, newcomer, store_authority, store_newcomer
+from ringgossip.runtime.engine import Engine
 
 _POLL: Final = 0.5
 

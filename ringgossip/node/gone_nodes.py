@@ -21,10 +21,10 @@ from ringgossip.errors import OperationFailed
 from ringgossip.events import Event, PeerJoined, PeerRecovered, PeerRestarted, PeerTooOld
 from ringgossip.filters import fits
 from ringgossip.identity.files import write_atomic
-from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.membership.absences import INTERVAL, Absence, Absences, why_spared
 from ringgossip.results import GoneNode
+from ringgossip.runtime.engine import Engine
 
 _FILE: Final = "absences.json"
 _STORE_INTERVAL: Final = 600.0  # At most this much of an absence is forgotten at a restart.

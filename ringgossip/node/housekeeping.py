@@ -32,13 +32,13 @@ from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.events import CertificateExpires, StorageTrouble
+from ringgossip.games.stand_ins import has_stand_in
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
-from ringgossip.node.polling import next_tick
-from ringgossip.node.stand_ins import has_stand_in
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Emit
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.polling import next_tick
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.changed_replicas import ReplicaFate
 

@@ -280,7 +280,7 @@ def _leave_cluster(data: Path, cluster: str) -> None:
 
 def _forward_links(replicas: Path, former: Path) -> None:
     """Leave a symlink in place of each moved replica that a delivery links to."""
-    from ringgossip.storage.delivery.ledger import read_entries
+    from ringgossip.folders.writing.ledger import read_entries
 
     entries = [entry for file in former.glob("delivered/*.db") for entry in read_entries(file).values()]
     for target in {Path(one.target).resolve() for entry in entries for one in entry.contents if one.target}:

@@ -18,33 +18,32 @@ from ringgossip._base import disks
 from ringgossip._base.descriptors import raise_descriptor_limit
 from ringgossip._base.log import log
 from ringgossip._base.volumes import Volume
+from ringgossip.capabilities import CAPABILITIES
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.named_kinds import check_kinds
 from ringgossip.content.record import Record
 from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
+from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.folders.sharing.sent_secrets import withdraw_sent_secrets
+from ringgossip.games.collecting.ledger import GameLedger
+from ringgossip.games.collector import Collector
+from ringgossip.games.comparing import Comparisons
+from ringgossip.games.extracting import Extractor
+from ringgossip.games.stand_ins import StandIns
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
 from ringgossip.net.ports import Ports, open_ports, open_tcp
 from ringgossip.net.thread_pools import Executor, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
-from ringgossip.node.collecting import Collector
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.engine import Engine, boot_of
-from ringgossip.node.event_listeners import EventBus
-from ringgossip.node.extracting import Extractor
-from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.monitoring.disk_forecast import sample_disk
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
-from ringgossip.node.own_address import own_addresses
 from ringgossip.node.packing import HistoryPacker, end_loans
 from ringgossip.node.peer import Peer
-from ringgossip.node.publisher import Publisher
-from ringgossip.node.sharing.sent_secrets import withdraw_sent_secrets
 from ringgossip.node.sharing.shares import Shares
-from ringgossip.node.stand_ins import StandIns
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
@@ -52,8 +51,12 @@ from ringgossip.node.waiting_updates import retry_when_closed
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Emit
 from ringgossip.protocol.flag_rows import is_of_other_authority
+from ringgossip.runtime.engine import Engine, boot_of
+from ringgossip.runtime.event_listeners import EventBus
+from ringgossip.runtime.faults import first_of
+from ringgossip.runtime.own_address import own_addresses
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.private_folders import stated
-from ringgossip.storage.store import Store
 from ringgossip.storage.upkeep.probe import PrivateVolumes
 
 _CLOSE_SECONDS = 10.0
@@ -170,7 +173,20 @@ async def _opened(
                     _open_https, settings, settings.chunks, credentials, warnings.append
                 )
             boot = await trio.to_thread.run_sync(boot_of, store)
-            engine = Engine(settings, credentials, store, ports, mailbox, pools, boot, embedded, web)
+            engine = Engine(
+                settings,
+                credentials,
+                store,
+                ports,
+                mailbox,
+                pools,
+                boot,
+                embedded,
+                web,
+                capabilities=CAPABILITIES,
+                open_ledger=lambda folder: GameLedger(folder, store.path_of, store.manifest_of),
+            )
+            engine.on_compare_games = Comparisons(engine).compare
             publisher = Publisher(engine)
             deliveries = Deliveries(engine, publisher)
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)

@@ -1,6 +1,6 @@
 """Free the snapshots that a tight disk can spare, and report versions that can no longer be served.
 
-`storage/snapshots/overlays.py` explains overlays. The guard decides which snapshots may become one.
+`live/snapshots/overlays.py` explains overlays. The guard decides which snapshots may become one.
 """
 
 from contextlib import suppress
@@ -12,9 +12,9 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.text import bytes_text, names_text
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
-from ringgossip.node.engine import Engine
-from ringgossip.node.polling import Poll
 from ringgossip.problems import Problem, problem
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.polling import Poll
 from ringgossip.storage.files.stored_files import StoredFile
 
 INTERVAL = 10.0

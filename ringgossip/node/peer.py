@@ -12,15 +12,14 @@ import trio
 from ringgossip._base.volumes import Volume
 from ringgossip.api.client import Client
 from ringgossip.config import PeerConfig
+from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.games.collector import Collector
 from ringgossip.identity import Address
 from ringgossip.identity.renewals import Renewals
 from ringgossip.identity.tokens import Orders
-from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.status import Monitor
-from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.stopping import Stopping
 from ringgossip.node.verbs.items import ItemVerbs
@@ -29,6 +28,7 @@ from ringgossip.node.verbs.membership import MembershipVerbs
 from ringgossip.node.verbs.publishing import PublishingVerbs
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.node.verbs.versions import VersionVerbs
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.upkeep.probe import PrivateVolumes
 
 _LEAVE_SECONDS = 2.0

@@ -12,19 +12,20 @@ from typing import TYPE_CHECKING, Any
 
 from ringgossip._base.batch_text import reword_batches
 from ringgossip._base.node_labels import short_labels, with_labels
-from ringgossip.collecting.faults import printable
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
+from ringgossip.games.collecting.faults import printable
+from ringgossip.games.rules.deleted_games.redundant_predecessors import FORKED
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import all_kinds
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import Problem, verdict
+from ringgossip.protocol.interfaces.games import WhyKept
 from ringgossip.protocol.links.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import DialBackResults, datagram_size
-from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import FORKED, WhyKept
 from ringgossip.protocol.replicas.redundancy.repair import Shortage
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
 from ringgossip.protocol.status.overview import Amount, Arrival, NodeView, problems_of

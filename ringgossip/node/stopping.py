@@ -15,11 +15,11 @@ from ringgossip._base.text import count_text, names_text
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerGone
 from ringgossip.identity.member import MemberState
-from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.results import DrainResult
+from ringgossip.runtime.engine import Engine
 
 _LAST_SCAN: Final = 0.5  # seconds for a peer that does not wait to find out what stays behind
 _QUIET: Final = 2.0  # seconds of waiting until the log says why

@@ -23,8 +23,8 @@ from ringgossip.identity.files import PRIVATE, write_atomic
 from ringgossip.identity.renewals import MAX_RENEWED_TOKENS
 from ringgossip.identity.revocations import REVOCATIONS
 from ringgossip.identity.tokens import EXTENDED_VALIDITY, Token, read_token, token_text
-from ringgossip.node.own_address import own_addresses, routed_addresses
 from ringgossip.node.peer import Peer
+from ringgossip.runtime.own_address import own_addresses, routed_addresses
 
 _CHECK_INTERVAL = 60.0
 _MAX_KEPT_SEEDS = 5

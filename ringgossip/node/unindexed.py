@@ -11,8 +11,8 @@ from typing import Final
 
 from ringgossip._base.paths import exists
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.selection import selection_of
+from ringgossip.folders.sharing.selection import selection_of
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.upkeep.adoption import is_decodable
 
 _JOURNALS: Final = ("-wal", "-shm", "-journal")

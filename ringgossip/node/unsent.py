@@ -13,10 +13,10 @@ from ringgossip._base.batch_text import explain_advice
 from ringgossip._base.text import names_text, seconds_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
-from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
+from ringgossip.runtime.engine import Engine
 
 _MAX_LAG: Final = 60.0  # seconds; a longer lag is a warning
 _USUAL_DELAY: Final = 10.0  # seconds within which a running job's next version is published

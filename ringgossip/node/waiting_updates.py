@@ -9,8 +9,8 @@ from typing import Final
 
 import trio
 
-from ringgossip.node.engine import Engine
-from ringgossip.node.polling import next_tick
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.polling import next_tick
 
 _POLL_SECONDS: Final = 0.2
 _IDLE_SECONDS: Final = 1.0

@@ -43,7 +43,7 @@ results of slow effects come back as inputs of `PeerCore`:
     VerifyCopy(record)           copy_verified(record, intact, now)
     CheckCopy(ticket, ...)       copy_checked(ticket, intact or an error, now)
     CompareGames(record, ...)    games_compared(missing game or () or None, problem, now)
-    UseBucket(ticket, job)       bucket_done(ticket, result, now); see `bucket/jobs.py`
+    UseBucket(ticket, job)       bucket_done(ticket, result, now); see `bucket/rules/jobs.py`
     SendLocation(peer, entry, ...)  (the driver sends the SharedPath message itself)
 
 User commands are answered by effects that carry the command's ticket:
@@ -78,7 +78,6 @@ from ringgossip.content.record import NO_ATTRS, ArtifactKey, Record, VersionAttr
 from ringgossip.events import Event
 from ringgossip.filters import Skipping
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.bucket.jobs import Job
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.strategies import NEVER as NEVER
 from ringgossip.wire.messages import FolderListed, FolderWanted, Message
@@ -405,7 +404,7 @@ class UseBucket:
     """Run a job against the bucket."""
 
     ticket: int
-    job: Job
+    job: Any  # one of `bucket/rules/jobs.py`, which only the driver reads
 
 
 @frozen

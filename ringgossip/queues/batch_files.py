@@ -9,10 +9,10 @@ from typing import BinaryIO, NamedTuple
 
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.queues.host import Store
 from ringgossip.queues.rules.items import LENGTH_BYTES, MAX_TRAILER_BYTES, Item, pack_trailer, unpack_items
 from ringgossip.queues.rules.sent import Sent
 from ringgossip.queues.sources import copy_hashed, opened
-from ringgossip.storage.store import Store
 
 
 class Origins(NamedTuple):

@@ -1,4 +1,4 @@
-"""What a queue needs from the peer that runs it. `node/` implements these."""
+"""What a queue needs from the peer that runs it. `runtime/` and `node/` implement these."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -11,10 +11,21 @@ from ringgossip.net.thread_pools import ThreadPools
 from ringgossip.protocol.core import Effect
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.queues.rules.catalog import QueueCatalog
-from ringgossip.storage.store import Store
 
 # Takes over a temporary file, and signs it with this name and metadata. Raises `OperationFailed`.
 Publish = Callable[[Path, str, Mapping[str, Scalar]], Awaitable[Record]]
+
+
+class Store(Protocol):
+    """The part of a peer's store that queues use. Its methods block."""
+
+    data: Path
+    room: Callable[[], int]
+    temporary_path: Callable[[], Path]
+
+    def path_of(self, record: Record) -> Path | None: ...
+
+    def rehash(self, record: Record, start: int, budget: int) -> int | None: ...
 
 
 class Host(Protocol):
@@ -24,7 +35,9 @@ class Host(Protocol):
     core: PeerCore
     pools: ThreadPools
     queues: QueueCatalog
-    store: Store
+
+    @property
+    def store(self) -> Store: ...
 
     def perform(self, effects: Sequence[Effect]) -> None: ...
 

@@ -12,10 +12,10 @@ from ringgossip._base.descriptors import open_fd
 from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.queues.ledgers import InboxLedger
-from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.files.disk import rename_if_free, sync_folder
 from ringgossip.storage.files.group_sync import GroupSync
-from ringgossip.storage.store import MIN_FREE_BYTES
+from ringgossip.storage.files.staging import Staging
+from ringgossip.storage.layout import MIN_FREE_BYTES
 
 _XATTR: Final = "user.ringgossip.inbox"
 

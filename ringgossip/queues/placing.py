@@ -16,13 +16,13 @@ from ringgossip._base.text import bytes_text
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.queues.batch_files import is_intact
+from ringgossip.queues.host import Store
 from ringgossip.queues.inbox_folder import InboxFolder
 from ringgossip.queues.ledgers import InboxLedger
 from ringgossip.queues.rules.planning import Placement
 from ringgossip.queues.rules.received import Entry, Place
 from ringgossip.queues.sources import copy_hashed, pieces
 from ringgossip.storage.files.disk import require_inodes, set_mtime, store_error
-from ringgossip.storage.store import Store
 
 _IN_THE_WAY = "a file of yours has that path: move it away"
 

@@ -14,7 +14,6 @@ from blake3 import blake3
 from ringgossip._base.signature import Signature
 from ringgossip.content.kinds.formats import judge
 from ringgossip.errors import ArtifactRefused
-from ringgossip.folders.sharing.finished_files import SAMPLE_BYTES, is_log
 from ringgossip.queues.rules.finishing import Found
 from ringgossip.queues.rules.items import NO_TEXT, Item, is_json_lines
 from ringgossip.queues.rules.sent import FileState, Sent
@@ -23,6 +22,7 @@ from ringgossip.queues.sources import copy_hashed, crc_of, opened, pieces, signa
 from ringgossip.storage.files.disk import read_bytes
 from ringgossip.storage.files.secret_scopes import Area, scope_in
 from ringgossip.storage.files.secret_search import KeyTest, search
+from ringgossip.storage.published.finished_files import SAMPLE_BYTES, is_log
 
 _GZIP: Final = b"\x1f\x8b"
 _SEARCH_BYTES: Final = 1 << 16  # at a time, for the end of the last whole line

@@ -17,7 +17,6 @@ from ringgossip._base.descriptors import open_fd
 from ringgossip._base.progress import advancing
 from ringgossip._base.signature import Signature
 from ringgossip.content.order import folders_above
-from ringgossip.folders.sharing.finished_files import SAMPLE_BYTES, is_log
 from ringgossip.queues.host import FolderWatch
 from ringgossip.queues.rules.finishing import Finishing, Found, NewFolder
 from ringgossip.queues.rules.sent import SentItems
@@ -25,6 +24,7 @@ from ringgossip.queues.rules.writers import Event, History, Writers
 from ringgossip.queues.sources import has_journal, signature_of, writer_of
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.sqlite_files import is_journal
+from ringgossip.storage.published.finished_files import SAMPLE_BYTES, is_log
 
 _EVENTS: Final = {
     inotify.OPEN: Event.OPENED,

@@ -20,8 +20,8 @@ from ringgossip.queues.rules.writers import History, Writer
 from ringgossip.storage.files.disk import remove
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import JOURNALS, is_open_database, journal_state, journals_of
+from ringgossip.storage.files.sqlite_locks import SHARED, lock_owner
 from ringgossip.storage.published.opening import open_source
-from ringgossip.storage.snapshots.locks import SHARED, lock_owner
 
 _STEP_BYTES: Final = 1 << 20
 

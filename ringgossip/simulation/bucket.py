@@ -16,12 +16,12 @@ from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, ObjectFormat
 from ringgossip.bucket.marker import Marker
 from ringgossip.bucket.prune import prune
+from ringgossip.bucket.rules import jobs
+from ringgossip.bucket.rules.jobs import Failed, FailureSource, Result
 from ringgossip.bucket.upload import may_lack_games, stored_tip
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Result
 from ringgossip.protocol.core import NEVER, Effect, UseBucket
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of

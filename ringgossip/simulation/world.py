@@ -20,6 +20,7 @@ from struct import Struct
 from typing import Any
 
 from ringgossip._base.disk_use import DiskUse
+from ringgossip.capabilities import CAPABILITIES
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar, unpack_record
@@ -256,6 +257,7 @@ class World:
             restored=replace(node.disk.open(generator), disk=self.disk_uses.get(node.index)),
             rng=generator,
             now=now,
+            capabilities=CAPABILITIES,
             choose=self._chooser(node, boot),
         )
 

@@ -1,5 +1,6 @@
-"""On-disk storage: complete files, partial downloads, the index, and snapshots of live databases.
+"""On-disk storage: complete files, partial downloads, and the index.
 
-All code here blocks and runs in worker threads; it does not depend on trio or the protocol. `store.Store` is
-the entry point. The snapshot helper process imports this package too, so keep this module free of imports.
+All code here blocks and runs in worker threads; it does not depend on trio or the protocol.
+`runtime/store.py` puts these parts together, and is the entry point. The snapshot helper process imports
+this package too, so keep this module free of imports.
 """

@@ -64,6 +64,10 @@ _OPEN_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 # The sticky bit means nothing in a private folder. It shows that the peer has closed it, and not the user.
 _CLOSED_BY_US: Final = stat.S_ISVTX | 0o700
 
+# An estimate: enough for logs and the index to grow until an operator responds.
+MIN_FREE_BYTES: Final = 256 * 2**20
+COLLECTED: Final = "collected"  # the subfolder for the databases of `collect:`
+
 
 class Layout:
     """The data folder, created if missing. Its path is resolved once; symlinks inside are not followed."""

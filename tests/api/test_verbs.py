@@ -169,11 +169,11 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
             assert (peer.name, str(peer.address), peer.data) == ("alice", alice.address, alice.data)
             return use(peer)
 
-    if name == "expire":  # `tests/node/mirror/test_mirror.py` has the successful case.
+    if name == "expire":  # `tests/checkpoints/test_mirror.py` has the successful case.
         with pytest.raises(UsageError, match="not mirrored"):
             run()
         return
-    if name == "commit":  # `tests/node/mirror/test_commits.py` has the successful case.
+    if name == "commit":  # `tests/checkpoints/test_commits.py` has the successful case.
         with pytest.raises(UsageError, match="not in a mirror with commits"):
             run()
         return

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from ringgossip._base.migrations import Migration, migrate, statements
-from ringgossip.storage.delivery.ledger import Ledger, read_entries
+from ringgossip.folders.writing.ledger import Ledger, read_entries
 
 FIRST = Migration("creating", statements("CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"))
 SECOND = Migration("doubling", statements("UPDATE t SET a = 2 * a"))

@@ -219,7 +219,7 @@ def test_downloads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path
     author.kill()
     limit = {"receive_bytes_per_second": 20_000}  # 7 minutes for that file
     new = cluster.node("new", bucket=bucket, seeds=[], bandwidth=limit)
-    new.start(constants={"ringgossip.protocol.bucket.fetches.GRACE": 0})
+    new.start(constants={"ringgossip.bucket.rules.fetches.GRACE": 0})
     until(lambda: bucket_of(new)["bytes_downloaded"] > 30_000, "the download to begin")
     assert bucket_of(new)["bytes_downloaded"] < 4 * MIB
     new.stop()

@@ -11,7 +11,7 @@ from ringgossip.bucket.backend import Backend, BucketError, listing
 from ringgossip.bucket.index import Index
 from ringgossip.bucket.layout import Description, ObjectFormat
 from ringgossip.bucket.marker import FileMemory, Marker
-from ringgossip.protocol.bucket.jobs import Audit, Prune, Rebase, Result, Scan, Scanned, Upload, Uploaded
+from ringgossip.bucket.rules.jobs import Audit, Prune, Rebase, Result, Scan, Scanned, Upload, Uploaded
 from tests.helpers.artifacts import Origin
 from tests.helpers.stores import manifest_of
 

@@ -141,7 +141,7 @@ def test_both_groups_of_an_upgrade_read_what_the_other_wrote(cluster: Cluster, t
     bucket = {"url": f"file://{disk}", "interval_seconds": 0, "prune": True}
     hasty = (
         "from ringgossip.protocol.catalog import authorship; authorship.ALONE = 0.5\n"
-        "from ringgossip.protocol.bucket import fetches; fetches.GRACE = 0\n"
+        "from ringgossip.bucket.rules import fetches; fetches.GRACE = 0\n"
         "from ringgossip.bucket import upload; upload._MAX_PATCHES = 2\n"
         "from ringgossip.cli import main; exit(main())"
     )

@@ -8,10 +8,10 @@ import pytest
 from ringgossip.bucket import upload
 from ringgossip.bucket.backend import BucketError
 from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.rules import jobs
+from ringgossip.bucket.rules.jobs import FailureSource, Uploaded
 from ringgossip.bucket.worker import Worker
 from ringgossip.content.record import VersionAttributes
-from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import FailureSource, Uploaded
 from tests.bucket.worker_nodes import CHUNK, history, kept, pair
 from tests.helpers.stores import content
 

@@ -13,12 +13,12 @@ import pytest
 from ringgossip.bucket import restore, upload
 from ringgossip.bucket.backend import Backend, BucketError, Bytes, Missing, listing
 from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.rules import jobs
+from ringgossip.bucket.rules.jobs import Failed, FailureSource, Uploaded
 from ringgossip.content.record import VersionAttributes
-from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Failed, FailureSource, Uploaded
+from ringgossip.live.snapshots.helper import CHECK_UP_TO
+from ringgossip.live.snapshots.process import BROKEN_RULE
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
-from ringgossip.storage.snapshots.helper import CHECK_UP_TO
-from ringgossip.storage.snapshots.process import BROKEN_RULE
 from tests.bucket.worker_nodes import ALICE, CHUNK, history, kept, pair
 from tests.helpers.checkpoints import folder_content
 from tests.helpers.games import large_games

@@ -9,14 +9,14 @@ from typing import Any
 
 from ringgossip.bucket.backend import Backend, Counted, listing
 from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.rules import jobs
+from ringgossip.bucket.rules.jobs import Failed, Uploaded
 from ringgossip.bucket.worker import Worker
-from ringgossip.collecting.ledger import GameLedger
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Failed, Uploaded
+from ringgossip.games.collecting.ledger import GameLedger
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from tests.helpers.artifacts import Origin
 from tests.helpers.stores import manifest_of
@@ -84,7 +84,7 @@ class Node:
         assert failed or sum(copied) == 2**manifest.chunk_count - 1
         return failed or bytes(self._partial[0])
 
-    def newest(self, record: Record, history: bool = False) -> jobs.StoredVersions:
+    def newest(self, record: Record, history: bool = False):
         return self.worker.run(jobs.Describe((record.key.hash,), history)).artifacts[0]
 
     def keys(self, folder: str) -> list[str]:

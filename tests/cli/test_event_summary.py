@@ -4,7 +4,7 @@ import trio
 
 from ringgossip.cli.event_summary import EventSummary
 from ringgossip.events import ArtifactLost, PeerLost, PeerRecovered, VersionLost
-from ringgossip.node.event_listeners import EventBus
+from ringgossip.runtime.event_listeners import EventBus
 
 
 def lost(author, count):

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import StoreError
-from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.folders.writing.ledger import Ledger
 from ringgossip.storage.index.connection import Index
 from tests.helpers import moosefs
 from tests.helpers.waiting import until
@@ -41,9 +41,9 @@ def test_readme_commands_on_moosefs(disk):
 @pytest.mark.timeout(1800)  # It runs thirteen slow tests.
 def test_tracker_misses_no_page_on_a_private_moosefs():
     tests = [
-        "tests/storage/snapshots/test_wal_tracker.py",
-        "tests/storage/snapshots/test_wal_follower.py::test_random_writers_give_only_committed_states",
-        "tests/storage/snapshots/test_wal_follower.py::test_version_at_rest_is_what_a_fresh_connection_reads",
+        "tests/live/snapshots/test_wal_tracker.py",
+        "tests/live/snapshots/test_wal_follower.py::test_random_writers_give_only_committed_states",
+        "tests/live/snapshots/test_wal_follower.py::test_version_at_rest_is_what_a_fresh_connection_reads",
     ]
     script = '"$0" -m pytest -q -m "" --basetemp "$VOLUME/tests" "$@"'
     command = [sys.executable, moosefs.__file__, "sh", "-c", script, sys.executable, *tests]

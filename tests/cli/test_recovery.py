@@ -17,10 +17,10 @@ from ringgossip.cli.earlier_cluster import check_replacement
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import UsageError
+from ringgossip.folders.writing.ledger import Ledger, read_entries
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
 from ringgossip.protocol.catalog.delivered import DeliveredPath
-from ringgossip.storage.delivery.ledger import Ledger, read_entries
 from tests.helpers.forked import Forked
 from tests.helpers.manual import DATA_FOLDER, REPOSITORY, blocks
 from tests.helpers.waiting import until

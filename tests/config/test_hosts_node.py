@@ -11,9 +11,9 @@ from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
 from ringgossip.config.proxy import Proxy
 from ringgossip.config.settings import SshHost
 from ringgossip.errors import ConfigError
+from ringgossip.folders.sharing.selection import selection_of
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.selection import selection_of
 from tests.helpers.facts import Saying
 
 CLUSTER = """\

@@ -11,7 +11,7 @@ from ringgossip.cli.peer_options import folder_flags, narrowed_flags
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.errors import ConfigError
-from ringgossip.node.sharing.selection import Selection
+from ringgossip.folders.sharing.selection import Selection
 from ringgossip.protocol.settings import rules_of
 
 BOTH = '["*.pth", "*.pt"]'

@@ -11,8 +11,8 @@ from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity.certificate import read_rights
 from ringgossip.kind_names import kind_or_name
 from ringgossip.kinds import KINDS
-from ringgossip.node.settings import apply_reload
 from ringgossip.protocol.settings import rules_of
+from ringgossip.runtime.settings import apply_reload
 
 DELIVERS = "deliver: [{kind: rollouts, folder: in}]\n"
 MENTIONS = [

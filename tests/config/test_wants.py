@@ -9,7 +9,7 @@ from ringgossip.cli.config import plain
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
 from ringgossip.filters import Filter
-from ringgossip.node.settings import apply_reload
+from ringgossip.runtime.settings import apply_reload
 from tests.helpers.facts import says
 
 WANT = '[npz, {kind: game, board_type: hex8, metadata: {run: 7}}, {kind: models, match: "a*"}, {kind: npz}]'

@@ -2,13 +2,13 @@
 
 import pytest
 
+from ringgossip.checkpoints.rules.mirror.joint_steps import with_other_machines
+from ringgossip.checkpoints.rules.mirror.replacing import Replacement, ReplacementState
+from ringgossip.checkpoints.rules.mirror.resuming import broken_step_of, resume_points
 from ringgossip.content.order import latest, mirror_series
 from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import SavedFile, pack_save
 from ringgossip.content.steps import Steps
-from ringgossip.folders.mirror.joint_steps import with_other_machines
-from ringgossip.folders.mirror.replacing import Replacement, ReplacementState
-from ringgossip.folders.mirror.resuming import broken_step_of, resume_points
 from tests.helpers.artifacts import Origin, manifest_of
 
 

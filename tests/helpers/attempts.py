@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 from ringgossip.config import ShareFolder
 from ringgossip.events import Event
-from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.settling import Settling
-from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.node.sharing.scanner import Scanner
+from ringgossip.folders.rules.sharing.records import ShareRecords
+from ringgossip.folders.rules.sharing.settling import Settling
+from ringgossip.folders.sharing.attempts import Attempts
+from ringgossip.folders.sharing.scanner import Scanner
 
 
 def attempts_of(

@@ -7,8 +7,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from ringgossip.collecting.merging import Merger
-from ringgossip.collecting.source import Source
+from ringgossip.games.collecting.merging import Merger
+from ringgossip.games.collecting.source import Source
 
 MOVES = (
     "game_id TEXT REFERENCES games, move_number INTEGER, move_json TEXT, PRIMARY KEY(game_id, move_number)"

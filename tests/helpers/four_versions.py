@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip.content.record import Record
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.stores import content, fill, manifest_of, record_of
 
 CHUNK = 64 * 1024

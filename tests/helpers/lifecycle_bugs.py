@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from ringgossip.bucket.rules.gaps import Gaps
+from ringgossip.checkpoints.rules.commits import Commits
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
-from ringgossip.folders.commits import Commits
-from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.pointer_rules import PointerRules

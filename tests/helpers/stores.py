@@ -10,7 +10,7 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, make_record
 from ringgossip.identity import PeerId
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 
 MIB = 2**20
 

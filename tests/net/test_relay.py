@@ -13,8 +13,8 @@ from ringgossip.identity import Address
 from ringgossip.net.routes import relay as relays
 from ringgossip.node.monitoring.single_relay import single_relay
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.routing import routes_of
 from ringgossip.protocol.core import NEVER, Dial
+from ringgossip.runtime.routing import routes_of
 from tests.helpers.facts import Saying
 from tests.helpers.peer_configs import config as config
 from tests.helpers.peers import CLUSTER

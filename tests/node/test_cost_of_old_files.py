@@ -11,13 +11,13 @@ import pytest
 import trio
 
 from ringgossip._base import passes
+from ringgossip.folders.sharing import backlog, tree
+from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.node.monitoring import artifact_counts
-from ringgossip.node.sharing import backlog, tree
-from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.protocol.replicas.redundancy import repair
 from ringgossip.protocol.replicas.redundancy.drain import Drain
 from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.virtual.scenarios import on, problems
 from tests.helpers.virtual.virtual_time import real_sleep
 from tests.helpers.waiting import until_async

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from ringgossip.errors import OperationFailed, TimedOut
-from ringgossip.folders.delivery.planner import Planner
+from ringgossip.folders.rules.delivery.planner import Planner
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.scenarios import on, problems
 from tests.helpers.waiting import until_async

@@ -8,8 +8,8 @@ import pytest
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.protocol.core import Emit, Persist, PersistCertificate, VerifyRecords
+from ringgossip.runtime.disk_effects import DiskEffects
 from tests.helpers.artifacts import Origin, manifest_of
 from tests.helpers.facts import Saying
 
@@ -74,7 +74,7 @@ class Disk:
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
-    monkeypatch.setattr("ringgossip.node.disk_effects._now", lambda: 0.0)
+    monkeypatch.setattr("ringgossip.runtime.disk_effects._now", lambda: 0.0)
     return Disk()
 
 

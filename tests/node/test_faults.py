@@ -7,13 +7,13 @@ import trio
 
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import OperationFailed, PeerGone
+from ringgossip.folders.publishing.publisher import Publisher
 from ringgossip.identity import Address
 from ringgossip.net.link import Link
-from ringgossip.node.faults import Faults
 from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.runtime.faults import Faults
 from tests.helpers.facts import says
 from tests.helpers.peers import CLUSTER, make_cluster
 from tests.helpers.waiting import TIMEOUT, until_async

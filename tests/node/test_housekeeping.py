@@ -168,7 +168,7 @@ async def test_removed_data_folder_is_reported(config, monkeypatch) -> None:
 async def test_peer_stops_receiving_when_its_disk_fills_up(config, monkeypatch) -> None:
     rules = DiskRules(stop_percent=50, resume_percent=40, min_free_bytes=10**9)
     use = [DiskUse(10**9, 9 * 10**9)]
-    monkeypatch.setattr("ringgossip.storage.store.disk_use", lambda _: use[0])
+    monkeypatch.setattr("ringgossip.runtime.store.disk_use", lambda _: use[0])
     heard: list[Event] = []
     async with (
         open_runtime_peer(config("alice", disk=rules, interval_seconds=0.1)) as alice,

@@ -3,7 +3,7 @@
 from collections import deque
 from typing import Any
 
-from ringgossip.node.engine import Engine
+from ringgossip.runtime.engine import Engine
 
 
 def test_queued_input_runs_after_the_current_effects() -> None:

@@ -9,10 +9,10 @@ from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
 from ringgossip.net.ports import Ports, open_ports
-from ringgossip.node import own_address
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.settings import metadata_of
 from ringgossip.protocol.membership.node_metadata import NEAREST
+from ringgossip.runtime import own_address
+from ringgossip.runtime.settings import metadata_of
 from tests.helpers.peer_configs import config as config
 from tests.helpers.waiting import until_async
 

@@ -32,11 +32,11 @@ from ringgossip.identity import Address
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.kinds import KINDS
 from ringgossip.net.links import Links
-from ringgossip.node.event_listeners import EventBus, EventQueue
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.catalog.authorship import ALONE
-from ringgossip.storage.store import Store
+from ringgossip.runtime.event_listeners import EventBus, EventQueue
+from ringgossip.runtime.store import Store
 from tests.helpers.games import large_games
 from tests.helpers.waiting import TIMEOUT, until_async
 
@@ -354,7 +354,7 @@ async def test_closed_peer_raises_peer_gone(config, tmp_path) -> None:
 async def test_member_with_an_expired_certificate_leaves_and_its_files_stay(
     config, tmp_path, monkeypatch, set_date_ahead
 ):
-    monkeypatch.setattr("ringgossip.node.wall_clock._CALENDAR_INTERVAL", 0.1)
+    monkeypatch.setattr("ringgossip.runtime.wall_clock._CALENDAR_INTERVAL", 0.1)
     monkeypatch.setattr("ringgossip.net.links._WATCH_INTERVAL", 0.1)
     create_cluster(tmp_path / "authority", "ringrift")
     here = [enroll(tmp_path / "authority", name) for name in ("alice", "bob")]
@@ -464,9 +464,7 @@ async def test_full_snapshot_is_kept_only_in_a_storage_group(config, tmp_path, m
     """Members of a storage group open our snapshot file directly; elsewhere a delta is enough."""
     monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))
     # A frequent version that changes a tenth of the file would be stored in full.
-    monkeypatch.setattr(
-        "ringgossip.storage.snapshots.snapshot_store.LiveDatabases._is_recent", lambda *_: False
-    )
+    monkeypatch.setattr("ringgossip.live.snapshots.snapshot_store.LiveDatabases._is_recent", lambda *_: False)
     source = large_games(tmp_path / "g.db", 20)
     for group in (None, "nfs"):
         settings = replace(config("alice"), storage_group=group, data=tmp_path / str(group))

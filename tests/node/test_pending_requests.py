@@ -3,7 +3,7 @@
 import pytest
 
 from ringgossip.errors import PeerGone, TimedOut
-from ringgossip.node.pending import PendingRequests
+from ringgossip.runtime.pending import PendingRequests
 
 
 @pytest.mark.trio

@@ -8,9 +8,9 @@ import trio
 import trio.testing
 
 from ringgossip.config import PeerConfig
+from ringgossip.folders.publishing.publisher import Publication
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.publisher import Publication
 from tests.helpers.peers import CLUSTER, make_cluster
 from tests.helpers.waiting import TIMEOUT
 

@@ -1,6 +1,6 @@
 """`BufferedRandom` covers its range and never reuses random bytes."""
 
-from ringgossip.node.randomness import BufferedRandom
+from ringgossip.runtime.randomness import BufferedRandom
 
 
 def test_numbers_fill_their_range_and_do_not_repeat():

@@ -37,7 +37,7 @@ def assert_replays(cores: list[RecordedCore]) -> None:
 @pytest.mark.trio
 async def test_inputs_recorded_from_real_peers_replay_identically(nodes, tmp_path, monkeypatch) -> None:
     cores: list[RecordedCore] = []
-    monkeypatch.setattr("ringgossip.node.engine.PeerCore", recorder(cores))
+    monkeypatch.setattr("ringgossip.runtime.engine.PeerCore", recorder(cores))
 
     def config(name: str, *seeds: Address) -> PeerConfig:
         return PeerConfig(

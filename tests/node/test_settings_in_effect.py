@@ -13,6 +13,7 @@ import trio
 from ringgossip.config import PeerConfig, ShareFolder, load_config
 from ringgossip.content.catalog import Catalog
 from ringgossip.events import CopiesMissing
+from ringgossip.live.rules.outline import Outline
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.core import NeedLink, Send
@@ -115,8 +116,13 @@ def test_gossip_interval_sets_the_anti_entropy_rate(tmp_path: Path) -> None:
     asked = {}
     for seconds in ("2", "30"):
         config = configured(tmp_path, RINGGOSSIP_GOSSIP_INTERVAL_SECONDS=seconds)
+        catalog = Catalog("ringrift")
         machine = AntiEntropy(
-            settings=settings_of(config).anti_entropy, catalog=Catalog("ringrift"), rng=Random(1), now=0.0
+            settings=settings_of(config).anti_entropy,
+            catalog=catalog,
+            outline=Outline(catalog),
+            rng=Random(1),
+            now=0.0,
         )
         machine.link_opened(A, 0.0)
         times = []

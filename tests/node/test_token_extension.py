@@ -20,8 +20,9 @@ from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, join, make_token
 from ringgossip.net.sockets import connect
 from ringgossip.net.tls import Handshaker, Refused, Verified
-from ringgossip.node import token_start, wall_clock
+from ringgossip.node import token_start
 from ringgossip.node.opening import open_runtime_peer
+from ringgossip.runtime import wall_clock
 from ringgossip.service.host import open_peer
 from tests.helpers.facts import says
 from tests.helpers.peer_configs import config as config

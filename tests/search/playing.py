@@ -15,7 +15,7 @@ import trio
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.log import log
-from ringgossip.folders.sharing.early import EarlyFinish
+from ringgossip.folders.rules.sharing.early import EarlyFinish
 from ringgossip.identity.authority import create_cluster
 from ringgossip.simulation.explore.drawing import Data
 from tests.helpers.virtual import virtual_time

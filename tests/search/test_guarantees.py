@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from ringgossip.folders.writing.delivery import Delivery
+from ringgossip.folders.writing.ownership import PathContent
 from ringgossip.node.monitoring import health
 from ringgossip.protocol.catalog.delivered import Content
-from ringgossip.storage.delivery.delivery import Delivery
-from ringgossip.storage.delivery.ownership import PathContent
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import Spares

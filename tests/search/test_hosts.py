@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringgossip.node.delivery.prefixes import Prefixes
-from ringgossip.node.sharing.old_names import OldNames
+from ringgossip.games.dedupe.prefixes import Prefixes
+from ringgossip.games.leaving.old_names import OldNames
 from tests.helpers.release_cases import at_release
 from tests.search.hosts import draw_hosts
 from tests.search.playing import Play

@@ -2,10 +2,10 @@
 
 import pytest
 
-from ringgossip.node.engine import Engine
 from ringgossip.queues.rules.catalog import QueueCatalog
 from ringgossip.queues.rules.planning import Plan
 from ringgossip.queues.rules.received import Received
+from ringgossip.runtime.engine import Engine
 from tests.search.playing import Play
 from tests.search.queues import draw_queue
 

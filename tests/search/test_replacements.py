@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringgossip.node.succession import succession
-from ringgossip.node.succession.own_files import OwnFiles
+from ringgossip.games.succession import succession
+from ringgossip.games.succession.own_files import OwnFiles
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from tests.search.playing import Play

@@ -14,21 +14,21 @@ import trio
 import yaml
 
 from ringgossip.bucket import restore
-from ringgossip.collecting import extracting
 from ringgossip.content.record import Record
-from ringgossip.folders.delivery.planner import Planner
+from ringgossip.folders.rules.delivery.planner import Planner
+from ringgossip.folders.writing.delivery import Delivery
+from ringgossip.games.collecting import extracting
+from ringgossip.games.rules.deleted_games import hidden_deletions, missed_games
+from ringgossip.live.snapshots.jsonl import GrowingSource, JsonlSource
 from ringgossip.node.gone_nodes import GoneNodes
-from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
-from ringgossip.protocol.replicas.deleted_games import hidden_deletions, missed_games
 from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.results import DrainResult
+from ringgossip.runtime.randomness import BufferedRandom
 from ringgossip.simulation.explore.drawing import Data
-from ringgossip.storage.delivery.delivery import Delivery
 from ringgossip.storage.incoming import in_place
 from ringgossip.storage.layout import Space
-from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource
 from tests.helpers.known_failures import KnownFailure, expected_to_fail
 from tests.helpers.virtual.files import bytes_in, labels_in, labels_in_bucket
 from tests.helpers.virtual.history import History

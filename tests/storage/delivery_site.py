@@ -12,9 +12,9 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import VersionAttributes
 from ringgossip.content.sidecars import pack
-from ringgossip.storage.delivery import labels
-from ringgossip.storage.delivery.folder import DeliveryFolder
-from ringgossip.storage.delivery.order import (
+from ringgossip.folders.writing import labels
+from ringgossip.folders.writing.folder import DeliveryFolder
+from ringgossip.folders.writing.order import (
     LocalCopy,
     Order,
 )

@@ -16,7 +16,7 @@ import traceback
 from contextlib import suppress
 from pathlib import Path
 
-from ringgossip.storage.snapshots import process
+from ringgossip.live.snapshots import process
 
 
 class ForkedHelper:

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import ChunkChanged, read_at
 from ringgossip.storage.holdings import reader
 from ringgossip.storage.incoming import reuse
 from ringgossip.storage.index.connection import explain
-from ringgossip.storage.store import Store
 from tests.helpers.games import create_games_db
 from tests.helpers.processes import open_files
 from tests.helpers.stores import MIB, content, fill, manifest_of, publish, read_all, receive, record_of

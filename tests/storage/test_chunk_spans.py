@@ -8,7 +8,7 @@ import pytest
 
 from ringgossip.content.chunk_spans import SpanDamaged
 from ringgossip.errors import StoreError
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.stores import content, fill, flip, manifest_of, receive, record_of
 
 CHUNK = 4096

@@ -20,11 +20,11 @@ import pytest
 from ringgossip.content.chunks import chunk_length
 from ringgossip.content.folders import read_listing
 from ringgossip.content.record import Record, unpack_record
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import Handle, write_at
 from ringgossip.storage.files.folders import FolderFiles, staging_path
 from ringgossip.storage.incoming import partial, spares
 from ringgossip.storage.incoming.finishing import Finishing
-from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import folder_content
 from tests.helpers.stores import bits, content, fill, manifest_of, record_of
 from tests.helpers.waiting import until

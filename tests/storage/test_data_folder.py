@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import StoreError
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.facts import says
 from tests.helpers.stores import MIB, content, manifest_of, read_all, receive
 

@@ -17,9 +17,9 @@ import pytest
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
+from ringgossip.live.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.runtime.store import Store
 from ringgossip.storage.incoming import spares
-from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.store import Store
 from tests.helpers.games import RandomWriter
 from tests.helpers.release_cases import at_release
 from tests.helpers.stores import read_all, record_of

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import StoreError
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.processes import open_files
 from tests.helpers.stores import manifest_of, publish, record_of
 

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.storage.delivery.folder import DeliveryFolder
-from ringgossip.storage.delivery.order import LocalCopy, Order
+from ringgossip.folders.writing.folder import DeliveryFolder
+from ringgossip.folders.writing.order import LocalCopy, Order
+from ringgossip.runtime.store import Store
 from ringgossip.storage.incoming import naming
-from ringgossip.storage.store import Store
 from tests.helpers.stores import receive
 
 

@@ -11,10 +11,8 @@ import pytest
 from ringgossip.content.descent import ROWS as ROWS_FACT
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.incoming import partial
-from ringgossip.storage.index import tables
-from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshots.samples import (
+from ringgossip.live.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.live.snapshots.samples import (
     Continuity,
     Sample,
     follow_renamed_columns,
@@ -22,7 +20,9 @@ from ringgossip.storage.snapshots.samples import (
     is_recreated,
     take_sample,
 )
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
+from ringgossip.storage.incoming import partial
+from ringgossip.storage.index import tables
 from tests.helpers.collected import make
 from tests.helpers.games import add_games, create_games_db, large_games
 from tests.helpers.old_formats import as_format_2

@@ -14,13 +14,13 @@ import pytest
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.storage import layout
 from ringgossip.storage.files import folders
 from ringgossip.storage.files.disk import Handle
 from ringgossip.storage.files.folders import FolderFiles
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.holdings import old_folders
-from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import checkpoint, folder_content, tree, write
 from tests.helpers.stores import MIB, content, fill, flip, manifest_of, publish, read_all, record_of
 

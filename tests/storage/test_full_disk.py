@@ -17,9 +17,9 @@ import pytest
 
 from ringgossip.api.connection import Connection
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.service.socket_path import bound_socket
-from ringgossip.storage.files.disk import set_room_aside
-from ringgossip.storage.store import NoRoom, Store
+from ringgossip.storage.files.disk import NoRoom, set_room_aside
 from tests.helpers.stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
 _NEW_NAMESPACE = 0x20000

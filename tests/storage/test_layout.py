@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.storage.layout import Layout
-from ringgossip.storage.store import Store
 from tests.helpers.stores import MIB, content, receive
 
 HOSTILE = [

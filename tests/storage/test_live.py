@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from ringgossip.runtime.store import Store
 from ringgossip.storage.published.unsigned import Unsigned
-from ringgossip.storage.store import Store
 from tests.helpers.games import large_games
 from tests.helpers.stores import fill, publish, read_all, record_of
 

@@ -13,7 +13,8 @@ import pytest
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.store import ChunkChanged, Store
+from ringgossip.runtime.store import Store
+from ringgossip.storage.files.disk import ChunkChanged
 from tests.helpers.checkpoints import folder_content, write
 from tests.helpers.release_cases import seed_cases
 from tests.helpers.stores import MIB, content, fill, manifest_of, publish, read_all, record_of

@@ -11,10 +11,10 @@ from threading import Event
 import pytest
 
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
-from ringgossip.storage.files.disk import Handle
+from ringgossip.runtime.store import Store
+from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, Handle, NoRoom
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.incoming import partial
-from ringgossip.storage.store import ChunkChanged, ChunkMissing, NoRoom, Store
 from tests.helpers.facts import Saying, says
 from tests.helpers.games import create_games_db
 from tests.helpers.processes import open_files
@@ -73,7 +73,7 @@ def test_new_store_gets_a_unique_persistent_id(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_second_process_gets_the_pid_of_the_lock_holder(store: Store) -> None:
     code = (
-        "import sys, pathlib; from ringgossip.storage.store import Store; "
+        "import sys, pathlib; from ringgossip.runtime.store import Store; "
         "Store.open(pathlib.Path(sys.argv[1]))"
     )
     ran = subprocess.run(

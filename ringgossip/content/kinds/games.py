@@ -7,7 +7,7 @@ WAL-mode database is opened with `immutable=1`, because SQLite would otherwise c
 Caution: closing any descriptor of a file drops all POSIX locks that the process holds on it. SQLite works
 around this, so a database that this process has open is accessed only through SQLite here. If a program links
 a second copy of SQLite, run these checks in another process, as peers do for every live database
-(`storage/snapshots/process.py`).
+(`live/snapshots/process.py`).
 """
 
 import os

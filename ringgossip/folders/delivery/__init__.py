@@ -1,1 +1,1 @@
-"""The decisions behind `deliver:`: which version each path of a folder holds."""
+"""Turn the decisions about a delivered folder into orders, and run its `run:` commands."""

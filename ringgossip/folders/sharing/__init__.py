@@ -1,1 +1,1 @@
-"""The decisions behind `share:`: when a file is published, and what follows when it is renamed."""
+"""Scan a shared folder, and hand its finished files to the publisher."""

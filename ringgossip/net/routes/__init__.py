@@ -10,7 +10,7 @@ from ringgossip._base.breaker import Breaker, breaker_for
 from ringgossip.protocol.core import Dial
 
 # --- the interface ----------------------------------------------------------------------------
-# To add a route, write a class like `DirectRoute` in its own file here, and register it in `node/routing.py`.
+# To add a route, write a class like `DirectRoute` in a file here, and register it in `runtime/routing.py`.
 # Both sides authenticate each other on the socket that it returns, so a route need not be trusted or
 # encrypted.
 

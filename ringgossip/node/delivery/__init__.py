@@ -1,1 +1,1 @@
-"""`deliver:` puts the versions that count into the folders where programs look for them."""
+"""The tasks behind `deliver:`. They connect the parts of `folders/` with those above it."""

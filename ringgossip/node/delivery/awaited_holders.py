@@ -9,8 +9,8 @@ from ringgossip.errors import TimedOut
 from ringgossip.identity.certificate import allows
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.delivery.waiting import supersedes
-from ringgossip.node.engine import Engine
 from ringgossip.protocol.replicas.redundancy.awaited_versions import Awaited
+from ringgossip.runtime.engine import Engine
 
 _POLL: Final = 0.5
 

@@ -16,6 +16,8 @@ from ringgossip._base.log import log
 from ringgossip._base.passes import Worklist
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
+from ringgossip.checkpoints.rules.mirror.resuming import partial_steps
+from ringgossip.checkpoints.version_folders import kinds_with_versions
 from ringgossip.config import DeliverRule
 from ringgossip.content.batches import is_batch
 from ringgossip.content.pointers import Target
@@ -36,22 +38,20 @@ from ringgossip.events import (
     NodeRetired,
     VersionLost,
 )
-from ringgossip.folders.delivery.links import kinds_of_copies
-from ringgossip.folders.mirror.resuming import partial_steps
+from ringgossip.folders.delivery.commands import Commands, Run
+from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.folders.rules.delivery.links import kinds_of_copies
+from ringgossip.games.dedupe.local_games import LocalGames
+from ringgossip.games.succession.succession import Succession
 from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.kind_names import is_named_kind
-from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
-from ringgossip.node.delivery.local_games import LocalGames
 from ringgossip.node.delivery.next_checkpoint import NextCheckpoints
 from ringgossip.node.delivery.written_links import WrittenLinks
-from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
-from ringgossip.node.publisher import Publisher
-from ringgossip.node.succession.succession import Succession
 from ringgossip.problems import Problem, problem
 from ringgossip.queues import Inbox
-from ringgossip.storage.delivery.version_folders import kinds_with_versions
+from ringgossip.runtime.engine import Engine
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.

@@ -1,4 +1,4 @@
-"""Carry out the decisions of `folders/delivery/planner.py` in one delivery folder.
+"""Carry out the decisions of `folders/rules/delivery/planner.py` in one delivery folder.
 
 One task handles the slots that events have marked as dirty, in order, in the folder's own thread: a file
 server that hangs holds up nothing else. Small files go in batches, which share the waits for the disk. When
@@ -23,31 +23,31 @@ from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.passes import Rounds
 from ringgossip._base.text import names_text
+from ringgossip.checkpoints.missed import MissedCheckpoints
+from ringgossip.checkpoints.rules.shown import ShownCheckpoints
 from ringgossip.config import DeliverRule
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
-from ringgossip.folders.delivery.inbox import inbox_identity
-from ringgossip.folders.delivery.links import may_link
-from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
-from ringgossip.folders.delivery.shown import ShownCheckpoints
+from ringgossip.folders.delivery.commands import Announcer, Commands
+from ringgossip.folders.delivery.orders import Job, Orders
+from ringgossip.folders.rules.delivery.inbox import inbox_identity
+from ringgossip.folders.rules.delivery.links import may_link
+from ringgossip.folders.rules.delivery.planner import Planner, PutVersion, identity
+from ringgossip.folders.writing.folder import DeliveryFolder
+from ringgossip.folders.writing.order import Blocked, Order, SourceChanged, Unsettled, is_independent
+from ringgossip.games.dedupe.delivered import Dedupe
+from ringgossip.games.dedupe.local_games import LocalGames
+from ringgossip.games.dedupe.prefixes import Prefixes
+from ringgossip.games.succession.succession import Succession
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import one_by_one
-from ringgossip.node.delivery.commands import Announcer, Commands
-from ringgossip.node.delivery.dedupe import Dedupe
-from ringgossip.node.delivery.local_games import LocalGames
-from ringgossip.node.delivery.missed import MissedCheckpoints
-from ringgossip.node.delivery.orders import Job, Orders
-from ringgossip.node.delivery.prefixes import Prefixes
-from ringgossip.node.engine import Engine
-from ringgossip.node.succession.succession import Succession
-from ringgossip.node.tasks import InTurns
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.core import Emit
-from ringgossip.storage.delivery.folder import DeliveryFolder
-from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.tasks import InTurns
 from ringgossip.storage.files.disk import ChunkMissing, store_error
 from ringgossip.storage.layout import SNAPSHOTS
 

@@ -15,16 +15,16 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.text import names_text
+from ringgossip.checkpoints.printed_paths import Printed, PrintedPaths
+from ringgossip.checkpoints.rules.candidates import FolderModels, ModelFile
+from ringgossip.checkpoints.rules.following import Candidate, Models
+from ringgossip.checkpoints.version_folders import VersionFolders
 from ringgossip.content.loading import locate
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut, UsageError
-from ringgossip.folders.delivery.candidates import FolderModels, ModelFile
-from ringgossip.folders.delivery.following import Candidate, Models
 from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.engine import Engine
 from ringgossip.protocol.requests.answers import VersionsRequest
-from ringgossip.storage.delivery.printed_paths import Printed, PrintedPaths
-from ringgossip.storage.delivery.version_folders import VersionFolders
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.disk import store_error
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller gets what is there.

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.folder_markers import marked_folder
+from ringgossip.checkpoints.rules.mirror.resuming import why_broken, why_out_of_reach
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.markers import is_marker
 from ringgossip.content.order import is_older, numbers, pattern_of, position
@@ -15,19 +16,18 @@ from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.steps import Step
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
-from ringgossip.folders.mirror.resuming import why_broken, why_out_of_reach
 from ringgossip.identity.certificate import allows
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
-from ringgossip.node.tasks import first_result
 from ringgossip.problems import THROUGH_ANOTHER_MEMBER
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
 from ringgossip.queues import Inbox
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.tasks import first_result
 from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.

@@ -17,9 +17,9 @@ from ringgossip._base.text import names_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed
 from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.engine import Engine
-from ringgossip.node.polling import next_tick
 from ringgossip.problems import Problem, problem
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.polling import next_tick
 from ringgossip.storage.holdings.appended_lines import WaitFor
 
 _POLL_INTERVAL: Final = 2.0

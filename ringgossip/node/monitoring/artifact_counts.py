@@ -7,9 +7,9 @@ import trio
 from ringgossip._base.passes import rest_after
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import Event, NodeRetired
-from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.replicas.holdings.replica_map import MAX_PER_PEER
+from ringgossip.runtime.engine import Engine
 
 _MAX_CHANGED: Final = 50_000  # If nothing asks for that long, the next call counts afresh.
 _WARN_SHARE: Final = 0.8

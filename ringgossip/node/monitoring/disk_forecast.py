@@ -13,10 +13,10 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.text import bytes_text, estimate_text
 from ringgossip.config.settings import DiskRules
 from ringgossip.kinds import KINDS
-from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.policy.keep_advice import keep_line, room_for_replicas
 from ringgossip.protocol.policy.receiving_rules import disk_stops
+from ringgossip.runtime.engine import Engine
 
 INTERVAL: Final = 60.0
 HORIZON: Final = 3 * 86400.0

@@ -11,8 +11,8 @@ import trio
 
 from ringgossip._base.passes import Survey
 from ringgossip._base.text import names_text
-from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
+from ringgossip.runtime.engine import Engine
 
 
 def locale_problem(names: list[str]) -> Problem | None:

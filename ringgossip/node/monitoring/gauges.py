@@ -8,9 +8,9 @@ import trio
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.identity.member import MemberState
-from ringgossip.node.engine import Engine
 from ringgossip.problems import HEALTHY
 from ringgossip.results import Health
+from ringgossip.runtime.engine import Engine
 
 
 def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapping[str, tuple[str, float]]:

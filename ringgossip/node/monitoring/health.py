@@ -11,13 +11,13 @@ from ringgossip._base.installation import replacement
 from ringgossip._base.text import count_text, seconds_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.member import MemberState
-from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.tally import Tally
 from ringgossip.problems import HEALTHY, THROUGH_ANOTHER_MEMBER, UNHEALTHY, Problem, problem, urgency, verdict
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.membership.node_metadata import DRAINED
 from ringgossip.protocol.status.explaining import Stall
 from ringgossip.results import Health
+from ringgossip.runtime.engine import Engine
 
 _ACTIVITY_WINDOW = 10.0
 # Seconds for which a seed's refused handshake is reported. The seed is always redialled within this time,

@@ -5,10 +5,10 @@ from typing import Final
 import trio
 
 from ringgossip._base.text import count_text, seconds_text
-from ringgossip.node.engine import Engine
 from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.lateness import Late, Lateness
+from ringgossip.runtime.engine import Engine
 
 _MAX_LAG: Final = 60.0  # seconds; a longer lag is a warning
 _SLOW_SYNC: Final = 0.05  # seconds; an idle hard disk takes less

@@ -4,8 +4,8 @@ from ringgossip._base.text import names_text
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey
 from ringgossip.content.successions import file_id
+from ringgossip.games.stand_ins import is_stood_in_for
 from ringgossip.kinds import KINDS
-from ringgossip.node.stand_ins import is_stood_in_for
 from ringgossip.problems import NOTE, Problem, problem
 from ringgossip.protocol.peer.queries import Queries
 

@@ -12,10 +12,10 @@ from ringgossip._base.text import count_text, names_text, quoted
 from ringgossip.config import PeerConfig
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import is_named_kind
-from ringgossip.node.engine import Engine
 from ringgossip.node.unindexed import held_without_name
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.membership.node_metadata import kinds_of
+from ringgossip.runtime.engine import Engine
 
 
 def unused_elsewhere(named: tuple[str, ...], others: list[Member]) -> list[Problem]:

@@ -6,13 +6,13 @@ from typing import Final
 import trio
 
 from ringgossip._base.text import printable
+from ringgossip.checkpoints.rules.shown import Standing
 from ringgossip.events import ArtifactAnnounced, ArtifactDelivered, ArtifactExpired, Event
-from ringgossip.folders.delivery.shown import Standing
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.engine import Engine
-from ringgossip.node.tasks import first_result
 from ringgossip.protocol.status.run import HISTORY_STEP, Reader
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.tasks import first_result
 from ringgossip.wire.messages import HISTORY_POINTS
 
 _MIN_PAUSE: Final = 0.5

@@ -18,12 +18,10 @@ from ringgossip.config import PeerConfig
 from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.events import ArtifactCompleted, Event, StorageTrouble
+from ringgossip.games.collector import Collector
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kind_names import all_kinds
-from ringgossip.node.collecting import Collector
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import EventQueue, Selects
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
@@ -41,7 +39,6 @@ from ringgossip.node.monitoring.readers import Readers
 from ringgossip.node.monitoring.single_relay import relay_problems
 from ringgossip.node.monitoring.stalled_folders import StalledFolders
 from ringgossip.node.overlays import OverlayWatch
-from ringgossip.node.polling import Poll
 from ringgossip.node.results import (
     breaker_to_json,
     copies_to_json,
@@ -62,6 +59,9 @@ from ringgossip.protocol.core import BY_BULK
 from ringgossip.protocol.status.views import TransferView, UploadView
 from ringgossip.queues import queues_to_json
 from ringgossip.results import BreakerShape, Health
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.event_listeners import EventQueue, Selects
+from ringgossip.runtime.polling import Poll
 from ringgossip.storage.upkeep.usage import StoredBytes
 
 _REPORT_INTERVAL = 5.0

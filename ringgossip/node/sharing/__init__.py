@@ -1,1 +1,1 @@
-"""`share:` and `fetch:`: folders whose finished files are published."""
+"""The tasks behind `share:` and `fetch:`. They connect the parts of `folders/` with those above it."""

@@ -13,26 +13,27 @@ import trio
 
 from ringgossip._base import disks
 from ringgossip._base.folder_markers import marked_folder
-from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
+from ringgossip.checkpoints.rules.mirror.mirror import Mirror
+from ringgossip.checkpoints.rules.mirror.saves import Saves
 from ringgossip.config import ShareFolder
 from ringgossip.config.folder_flags import has_folder
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.events import ArtifactAnnounced, Event
-from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.settling import PublishedFile, Settling
+from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.folders.rules.sharing.records import ShareRecords
+from ringgossip.folders.rules.sharing.settling import Settling
+from ringgossip.folders.sharing.preexisting_files import undated
+from ringgossip.folders.sharing.renamed import WITHDRAW_TIMEOUT, withdraw_renamed
+from ringgossip.folders.sharing.selection import is_one_version, selection_of
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.engine import Engine
-from ringgossip.node.publisher import Publisher
-from ringgossip.node.sharing.preexisting_files import undated
-from ringgossip.node.sharing.selection import is_one_version, selection_of
-from ringgossip.node.tasks import InTurns
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.tasks import InTurns
 from ringgossip.storage.files.folders import folder_signature
+from ringgossip.storage.published.reading import PublishedFile
 from ringgossip.storage.published.sources import is_missing
 
-_WITHDRAW_TIMEOUT: Final = 60.0
 _RETRY: Final = 0.5
 _SURVEY_SECONDS: Final = 10.0  # between two searches for names that were left behind
 _MAX_SURVEY_DUTY: Final = 0.01
@@ -43,7 +44,7 @@ class SharedNames:
 
     def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
         self.records = ShareRecords(share, engine.core)
-        self.mirror = self.records.mirror
+        self.mirror = Mirror(share, core=engine.core, listed=self.records.listed)
         self.absences = self.mirror.absences
         self._kind = share.kind
         self._engine = engine
@@ -125,7 +126,7 @@ class SharedNames:
     async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
         """Make way for the whole folders. If that takes too long, their files travel singly."""
         lone = [record for folder, record in self.records.lone_metadata().items() if folder in found]
-        with trio.move_on_after(_WITHDRAW_TIMEOUT):
+        with trio.move_on_after(WITHDRAW_TIMEOUT):
             while lone := [record for record in lone if self.records.listed(record.name) == record]:
                 self._engine.expire(lone)
                 await trio.sleep(_RETRY)
@@ -153,7 +154,7 @@ class SharedNames:
 
         async def withdraw(key: ArtifactKey) -> None:
             with suppress(OperationFailed, StoreError, TimedOut):
-                await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT)
+                await self._publisher.withdraw(key, trio.current_time() + WITHDRAW_TIMEOUT)
 
         for record in filter(None, map(self.records.listed, filter(marked_folder, gone))):
             nursery.start_soon(withdraw, record.key)
@@ -220,16 +221,6 @@ class SharedNames:
             if self._engine.store.source_of(record.kind, record.name) not in paths:  # It may be unmounted.
                 left.append(record)
         return left
-
-
-async def withdraw_renamed(publisher: Publisher, key: ArtifactKey, new: str) -> None:
-    """Withdraw the old name of a renamed file, and log the outcome."""
-    try:
-        await publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT, renamed=True)
-    except (OperationFailed, StoreError, TimedOut) as error:
-        log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
-    else:
-        log.info("%s is withdrawn: it was renamed to %s", key.text, new)
 
 
 def _selected(share: ShareFolder, names: Iterable[str]) -> list[str]:

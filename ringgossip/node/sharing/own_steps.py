@@ -14,23 +14,23 @@ from typing import Final
 
 import trio
 
-from ringgossip.content.named_paths import named_path
-from ringgossip.content.order import numbers, pattern_of
-from ringgossip.content.pointers import IS_SYMLINK, MAX_POINTER_BYTES
-from ringgossip.content.record import Record
-from ringgossip.content.steps import KIND, Step, numbered_folders
-from ringgossip.errors import OperationFailed, TimedOut
-from ringgossip.folders.mirror.resuming import (
+from ringgossip.checkpoints.rules.mirror.resuming import (
     ResumePoint,
     broken_step_of,
     earlier_pointer,
     resume_points,
     why_out_of_reach,
 )
+from ringgossip.content.named_paths import named_path
+from ringgossip.content.order import numbers, pattern_of
+from ringgossip.content.pointers import IS_SYMLINK, MAX_POINTER_BYTES
+from ringgossip.content.record import Record
+from ringgossip.content.steps import KIND, Step, numbered_folders
+from ringgossip.errors import OperationFailed, TimedOut
+from ringgossip.folders.writing.swapping import set_aside
 from ringgossip.identity.member import MemberState
-from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.shares import AnyFolder
-from ringgossip.storage.delivery.swapping import set_aside
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.disk import store_error
 
 _LATE_PART: Final = 15.0  # seconds in which a living machine publishes what it had saved when the job died

@@ -17,11 +17,11 @@ import trio
 from ringgossip._base import clock
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
+from ringgossip.folders.sharing.attempts import Attempts
+from ringgossip.folders.sharing.folder_events import SAVES, FolderEvents, Reported
+from ringgossip.folders.sharing.tree import Tree
+from ringgossip.games.leaving.followed_files import FollowedFiles
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.attempts import Attempts
-from ringgossip.node.sharing.folder_events import SAVES, FolderEvents, Reported
-from ringgossip.node.sharing.followed_files import FollowedFiles
-from ringgossip.node.sharing.tree import Tree
 
 _MAX_SCAN_DUTY: Final = 0.1  # of the time; scanning 100,000 files is slow
 MAX_SAVE_DUTY: Final = 0.25  # for going through the unsent files of a large save again and again

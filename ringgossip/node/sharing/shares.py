@@ -11,42 +11,42 @@ from typing import Any
 import trio
 
 from ringgossip._base.text import names_text
+from ringgossip.checkpoints.commits.copies import of_other_entries
+from ringgossip.checkpoints.commits.folder import CommittedFolder
+from ringgossip.checkpoints.commits.listing import scope_of
+from ringgossip.checkpoints.mirror_previews import FolderPreviews
+from ringgossip.checkpoints.previews import PreviewOffers
+from ringgossip.checkpoints.rules.mirror.save_report import guesses, saves_to_json
 from ringgossip.config import ShareFolder
 from ringgossip.config.folder_flags import has_folder
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import ArtifactAnnounced, Event
-from ringgossip.folders.mirror.save_report import guesses, saves_to_json
+from ringgossip.folders.publishing.publisher import Outcome, Publication, Publisher
+from ringgossip.folders.sharing.backlog import FIRST_PASSES
+from ringgossip.folders.sharing.fetching import FetchedFolder
+from ringgossip.folders.sharing.folder_events import WatchBudget
+from ringgossip.folders.sharing.former_folders import DroppedFolders
+from ringgossip.folders.sharing.outbox_watch import OutboxWatch
+from ringgossip.folders.sharing.scanning import ignored_by_all
+from ringgossip.folders.sharing.sidecars import Sidecars
+from ringgossip.folders.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.folders.sharing.tree import Tree
+from ringgossip.folders.sharing.unmatched import warn_of_unshared
+from ringgossip.games.dedupe.shared import SharedCopies
+from ringgossip.games.leaving.renamed_games import RenamedGames
+from ringgossip.games.leaving.unsent_games import UnsentGames
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.commits.copies import of_other_entries
-from ringgossip.node.commits.folder import CommittedFolder
-from ringgossip.node.commits.listing import scope_of
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.membership_problems import rights_remedy
-from ringgossip.node.previews import PreviewOffers
-from ringgossip.node.publisher import Outcome, Publication, Publisher
-from ringgossip.node.sharing.backlog import FIRST_PASSES
-from ringgossip.node.sharing.dedupe import SharedCopies
-from ringgossip.node.sharing.fetching import FetchedFolder
-from ringgossip.node.sharing.folder_events import WatchBudget
-from ringgossip.node.sharing.former_folders import DroppedFolders
 from ringgossip.node.sharing.names import SharedNames
-from ringgossip.node.sharing.outbox_watch import OutboxWatch
-from ringgossip.node.sharing.previews import FolderPreviews
-from ringgossip.node.sharing.renamed_games import RenamedGames
-from ringgossip.node.sharing.scanning import ignored_by_all
 from ringgossip.node.sharing.scans import may_keep_listing, needs_whole_scans
-from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
-from ringgossip.node.sharing.tree import Tree
-from ringgossip.node.sharing.unmatched import warn_of_unshared
-from ringgossip.node.sharing.unsent_games import UnsentGames
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
 from ringgossip.queues import Outbox
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.disk import only
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
@@ -92,8 +92,8 @@ class Shares:
             outdated = [*names.records.problems(), *names.records.overruled.problems(folder.settling)]
             # After a restart, a file that was rolled back is a leftover too.
             found += [*dict.fromkeys(outdated), *names.mirror.problems()]
-            if folder.attempts.copies is not None:
-                found += folder.attempts.copies.problems(folder.settling)
+            if folder.copies is not None:
+                found += folder.copies.problems(folder.settling)
             found += () if folder.saves is None else guesses(share, folder.saves)
         for renames in self._renames.values():
             found += renames.problems()
@@ -194,8 +194,8 @@ class Shares:
         return sorted(
             str(share.folder / name)
             for share, folder in self._folders.items()
-            if folder.attempts.copies is not None
-            for name in folder.attempts.copies.rejected & folder.settling.seen.keys()
+            if folder.copies is not None
+            for name in folder.copies.rejected & folder.settling.seen.keys()
         )
 
     async def run(self) -> None:

@@ -1,7 +1,7 @@
 """Publish the finished files in a shared folder, once per distinct content.
 
 A thread scans the folder (`scans.py`) twice a second, and when a model is saved. Each scan shows which files
-are finished (`folders/sharing/`). They queue up (`backlog.py`) and go to the publisher (`attempts.py`).
+are finished (`folders/rules/sharing/`). They queue up (`backlog.py`) and go to the publisher (`attempts.py`).
 Matching files that cannot be published are logged (`skipped.py`).
 
 While no file waits, and events report all changes, the next scan waits for one of them.
@@ -21,38 +21,49 @@ import trio
 from ringgossip._base import clock
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
+from ringgossip.checkpoints.mirror_previews import FolderPreviews
+from ringgossip.checkpoints.rules.mirror.joint_steps import is_only_our_part
+from ringgossip.checkpoints.rules.mirror.saves import Saves
+from ringgossip.checkpoints.rules.mirror.truncated_shards import truncated_shards
+from ringgossip.checkpoints.rules.mirror.unfinished_models import UnfinishedModels
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
-from ringgossip.folders.mirror.save import SaveBatch
-from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.mirror.truncated_shards import truncated_shards
-from ringgossip.folders.mirror.unfinished_models import UnfinishedModels
-from ringgossip.folders.sharing.advice import publish_command
-from ringgossip.folders.sharing.checkpoint_folders import (
+from ringgossip.folders.rules.sharing.advice import publish_command
+from ringgossip.folders.rules.sharing.checkpoint_folders import (
     NOT_ONE_CHECKPOINT,
     PARTLY_DELETED,
     Completion,
     is_misjudged,
 )
-from ringgossip.folders.sharing.early import QUIET_SECONDS, is_candidate
-from ringgossip.folders.sharing.saves import ShareSaves
-from ringgossip.folders.sharing.settling import Settling
-from ringgossip.folders.sharing.targets import note_targets
-from ringgossip.folders.sharing.touches import Touches
+from ringgossip.folders.rules.sharing.early import QUIET_SECONDS, is_candidate
+from ringgossip.folders.rules.sharing.saves import SaveBatch, ShareSaves
+from ringgossip.folders.rules.sharing.settling import Settling
+from ringgossip.folders.rules.sharing.targets import note_targets
+from ringgossip.folders.rules.sharing.touches import Touches
+from ringgossip.folders.sharing.attempts import Attempts, Publish
+from ringgossip.folders.sharing.backlog import PublishBacklog
+from ringgossip.folders.sharing.file_formats import DATABASES
+from ringgossip.folders.sharing.scanner import Scanner
+from ringgossip.folders.sharing.scanning import reason, selected_among
+from ringgossip.folders.sharing.sidecars import Sidecars
+from ringgossip.folders.sharing.skipped import (
+    DUCKDB_WAL,
+    EMPTY_FOLDER,
+    LINKED_FOLDER,
+    MAX_LISTED,
+    MAX_SKIPPED,
+    UNREADABLE_FOLDER,
+    Skipped,
+)
+from ringgossip.folders.sharing.tree import Tree
+from ringgossip.games.dedupe.shared import SharedCopies
+from ringgossip.games.leaving.departures import Departures
+from ringgossip.games.leaving.renamed_games import RenamedGames
+from ringgossip.games.leaving.unsent_games import UnsentGames
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.engine import Engine
-from ringgossip.node.sharing.attempts import Attempts, Publish
-from ringgossip.node.sharing.backlog import PublishBacklog
-from ringgossip.node.sharing.dedupe import SharedCopies
-from ringgossip.node.sharing.departures import Departures
-from ringgossip.node.sharing.file_formats import DATABASES
 from ringgossip.node.sharing.names import SharedNames
-from ringgossip.node.sharing.previews import FolderPreviews
-from ringgossip.node.sharing.renamed_games import RenamedGames
-from ringgossip.node.sharing.scanner import Scanner
-from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.scans import (
     MANY_FILES,
     MAX_SAVE_DUTY,
@@ -63,19 +74,8 @@ from ringgossip.node.sharing.scans import (
     follows_departures,
     judges_touches,
 )
-from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import (
-    DUCKDB_WAL,
-    EMPTY_FOLDER,
-    LINKED_FOLDER,
-    MAX_LISTED,
-    MAX_SKIPPED,
-    UNREADABLE_FOLDER,
-    Skipped,
-)
-from ringgossip.node.sharing.tree import Tree
-from ringgossip.node.sharing.unsent_games import UnsentGames
 from ringgossip.protocol.core import Emit
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 POLL_INTERVAL = 0.5
@@ -139,7 +139,8 @@ class SharedFolder:
         if tree is not None and follows_departures(share):
             self.departures.listen_to(tree.events)
         self._sidecars = sidecars
-        self._copies = copies
+        self.copies = copies
+        self._query = engine.core.query
         # If earlier credentials of this node are revoked, what they published is void. The folder is then
         # rescanned as at startup.
         self._ended = partial(engine.core.query.retired_certificates, engine.core.name)
@@ -199,14 +200,14 @@ class SharedFolder:
                 await self.departures.restore()
             async with trio.open_nursery() as nursery:
                 self._scans.start(nursery)
-                if self._copies is not None:
-                    nursery.start_soon(self._copies.watch_losses, self.settling, self._scan_at_once)
+                if self.copies is not None:
+                    nursery.start_soon(self.copies.watch_losses, self.settling, self._scan_at_once)
                 await self._run(nursery)
 
     async def _run(self, nursery: trio.Nursery) -> None:
         ended, is_first, poll_at = self._ended(), True, -math.inf
         is_far_ahead = self._names.records.is_far_ahead
-        backlog = PublishBacklog(self.settling, nursery, self._publish, is_far_ahead, self._copies)
+        backlog = PublishBacklog(self.settling, nursery, self._publish, is_far_ahead, self.copies)
         while True:
             started = trio.current_time()
             is_extra = started < poll_at and not self._scan_now.is_set()
@@ -276,8 +277,8 @@ class SharedFolder:
         settling, names, found = self.settling, self._names, scan.found
         if KINDS[self.share.kind].has_games:
             gone = [name for name in settling.seen if name not in found] if scan.gone is None else scan.gone
-            if self._copies is not None:
-                self._copies.scanned(settling, found, gone)
+            if self.copies is not None:
+                self.copies.scanned(settling, found, gone)
             if self.renames is not None:
                 await self.renames.scanned(settling, found, gone, self._workers)
         began = clock.monotonic()
@@ -468,7 +469,7 @@ class SharedFolder:
         folders.joint_patterns = records.joint_patterns()
         names = []
         for name, folder in folders.found.items():
-            if is_models and records.must_merge(name, trio.current_time()):
+            if is_models and is_only_our_part(records, self._query, name, trio.current_time()):
                 self._names.make_way_for_files(name)
                 names.append(name)
             elif records.counting(name) is None and (
@@ -528,9 +529,9 @@ class SharedFolder:
         return [self.share.folder / name for name in names]
 
     async def _confirm_copies(self, names: Iterable[str]) -> list[str]:
-        if self._copies is None:
+        if self.copies is None:
             return []
-        return await self._copies.confirm(self.settling, names, self._scan_at_once)
+        return await self.copies.confirm(self.settling, names, self._scan_at_once)
 
     async def _await_published(self, names: list[str], since: float, deadline: float) -> None:
         while self.settling.can_finish(names := self.settling.unpublished(names, since), deadline):
@@ -644,5 +645,5 @@ class SharedFolder:
                 self._names.records.check_overruled(name)
             if self._sidecars is not None:
                 self._sidecars.unchanged(done)
-        if self._copies is not None:
-            await self._copies.first_scan(self.settling, found, now)
+        if self.copies is not None:
+            await self.copies.first_scan(self.settling, found, now)

@@ -4,8 +4,8 @@ from functools import partial
 from typing import Any, Final
 
 from ringgossip.content.record import Record
-from ringgossip.node.engine import Engine
 from ringgossip.protocol.requests.answers import GcRequest, GcRow
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.upkeep import usage
 

@@ -8,11 +8,11 @@ import trio
 
 from ringgossip.content.order import folders_above
 from ringgossip.errors import OperationFailed
-from ringgossip.node.tasks import first_result
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.results import Artifact
+from ringgossip.runtime.tasks import first_result
 
 _POLL: Final = 0.25
 

@@ -8,8 +8,8 @@ from ringgossip._base.text import count_text, names_text
 from ringgossip.errors import TimedOut, UsageError
 from ringgossip.kind_names import is_named_kind, kind_or_name
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.engine import Engine
 from ringgossip.results import InboxItem
+from ringgossip.runtime.engine import Engine
 
 _RECHECK_SECONDS: Final = 0.5  # Items that are placed during a check wake no waiter.
 _CHECK_SECONDS: Final = 5.0  # A check of the folder may take this long, also if it ends after the timeout.

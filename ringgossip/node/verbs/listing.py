@@ -6,15 +6,15 @@ from typing import Any
 import trio
 
 from ringgossip._base.batch_text import reword_batches
-from ringgossip.collecting.reading import Collected, pick
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.node.collecting import Collector
-from ringgossip.node.engine import Engine
+from ringgossip.games.collecting.reading import Collected, pick
+from ringgossip.games.collector import Collector
 from ringgossip.node.results import found_to_json, route_text
 from ringgossip.node.verbs.lookup import artifact_key, find_record, local_artifact
 from ringgossip.protocol.status.explaining import Explanation
 from ringgossip.protocol.status.views import SearchQuery
 from ringgossip.results import Artifact
+from ringgossip.runtime.engine import Engine
 
 _MAX_ROUTES = 3  # Most routes to other nodes that `explain` describes.
 

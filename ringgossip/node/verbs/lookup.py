@@ -1,10 +1,10 @@
 """From the names that callers give to records, and from records to the artifacts that they get."""
 
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.node.engine import Engine
 from ringgossip.node.results import artifact_of
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.results import Artifact
+from ringgossip.runtime.engine import Engine
 
 
 def find_record(core: PeerCore, key: ArtifactKey) -> Record | None:

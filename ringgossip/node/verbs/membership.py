@@ -13,13 +13,13 @@ from ringgossip.errors import CredentialsError, UsageError
 from ringgossip.identity.authority import AUTHORITY_KEY
 from ringgossip.identity.extension import claimed_by
 from ringgossip.identity.revocations import read_revocations, write_revocations
-from ringgossip.node.engine import Engine
 from ringgossip.node.monitoring.status import Monitor
 from ringgossip.node.results import overview_to_json, reach_to_json
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.status.reports import REPORT_TIMEOUT
 from ringgossip.queues import queues_to_json
 from ringgossip.results import Extended, GoneNode, Member, Retired
+from ringgossip.runtime.engine import Engine
 
 _ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
 _REPORTS_POLL = 0.02

@@ -11,17 +11,17 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import quoted
 from ringgossip.content.record import NO_ATTRS, ArtifactKey
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.folders.sharing.reading import Reading
+from ringgossip.folders.publishing.publisher import Publication, Publisher
+from ringgossip.folders.sharing.scanning import shared_as
+from ringgossip.folders.sharing.whole_folders import excluded_from_checkpoint
 from ringgossip.kinds import KINDS
-from ringgossip.node.engine import Engine
-from ringgossip.node.publisher import Publication, Publisher
-from ringgossip.node.sharing.scanning import shared_as
-from ringgossip.node.sharing.whole_folders import excluded_from_checkpoint
 from ringgossip.protocol.requests.answers import OffloadRequest
+from ringgossip.runtime.engine import Engine
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.published.originals import Original, WriterUnknown
-from ringgossip.storage.store import Store
+from ringgossip.storage.published.reading import Reading
 
 _MAX_REMEMBERED: Final = 4096  # deleted files; the next scan of a shared folder asks for them
 

@@ -13,10 +13,9 @@ from ringgossip.content.names import is_folder_name
 from ringgossip.content.record import Record
 from ringgossip.content.user_metadata import describe
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
+from ringgossip.folders.publishing.publisher import Publication, Publisher
+from ringgossip.folders.sharing.scanning import shared_as
 from ringgossip.identity import PeerId
-from ringgossip.node.engine import Engine
-from ringgossip.node.publisher import Publication, Publisher
-from ringgossip.node.sharing.scanning import shared_as
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.verbs.gc import collect_garbage
 from ringgossip.node.verbs.lookup import artifact_key, local_artifact
@@ -26,6 +25,7 @@ from ringgossip.node.verbs.versions import VersionVerbs
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.results import Artifact, CommitReceipt, Receipt
+from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.prepared import ProgressCallback
 

@@ -10,8 +10,8 @@ from ringgossip.content.counted import may_be_companion
 from ringgossip.content.record import Record
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.node.engine import Engine
 from ringgossip.protocol.requests.answers import RolledBack
+from ringgossip.runtime.engine import Engine
 
 
 def resume_path(engine: Engine, answer: RolledBack) -> tuple[str | None, tuple[str, ...]]:

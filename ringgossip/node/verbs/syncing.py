@@ -12,12 +12,10 @@ import trio
 from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
-from ringgossip.collecting.reading import FOLDER as COLLECTED
 from ringgossip.config.settings import DRAIN_SECONDS, PRIORITIES
 from ringgossip.content.user_metadata import describe, parse_config_key
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
-from ringgossip.node.engine import Engine
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.item_paths import ItemPaths
 from ringgossip.node.results import drain_result, sync_result
@@ -28,6 +26,8 @@ from ringgossip.protocol.core import Emit
 from ringgossip.protocol.requests.answers import SyncRequest, UnderReplicated
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import DrainResult, SyncResult
+from ringgossip.runtime.engine import Engine
+from ringgossip.storage.layout import COLLECTED
 from ringgossip.storage.published.prepared import ProgressCallback
 
 _PROGRESS_SECONDS = 0.25

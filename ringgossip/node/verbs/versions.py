@@ -8,32 +8,31 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
-from ringgossip.content.extracts import is_extract
-from ringgossip.content.names import require_artifact_name
-from ringgossip.content.record import MAX_SEQUENCE, Record
-from ringgossip.content.saves import partners_of
-from ringgossip.errors import OperationFailed, TimedOut, UsageError
-from ringgossip.folders.mirror.resuming import (
+from ringgossip.checkpoints.rules.mirror.resuming import (
     ResumePoint,
     broken_step_of,
     incomplete_save_warnings,
     is_content_at,
 )
+from ringgossip.content.extracts import is_extract
+from ringgossip.content.names import require_artifact_name
+from ringgossip.content.record import MAX_SEQUENCE, Record
+from ringgossip.content.saves import partners_of
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.folders.publishing.publisher import Publisher
 from ringgossip.kinds import KINDS
 from ringgossip.node.author_folders import AuthorFolders
 from ringgossip.node.delivery.awaited_holders import wait_for_holders
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.delivery.waiting import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
-from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
-from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
 from ringgossip.node.sharing.own_saves import OwnSaves, touch_newest
 from ringgossip.node.sharing.own_steps import OwnSteps
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.verbs.inner_files import wait_inside_folders
-from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.requests.answers import (
     ArrivalRequest,
     Arrived,
@@ -45,6 +44,7 @@ from ringgossip.protocol.requests.answers import (
     WaitRequest,
 )
 from ringgossip.results import Artifact, Version
+from ringgossip.runtime.engine import Engine
 
 _MEETING_SECONDS = 10.0
 _MAX_BROUGHT_BACK = 32  # files at a time

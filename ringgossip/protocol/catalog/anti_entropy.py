@@ -9,7 +9,7 @@ That root excludes the optional sets: kinds that not every release knows, and th
 members that share optional sets exchange those roots when they connect, and periodically afterwards.
 
 Routine versions reach most nodes late on purpose, so probes carry the root of the outline, which ignores them
-(`protocol/live_updates/outline.py`). A root that matches our outline starts no walk. New links, and the
+(`live/rules/outline.py`). A root that matches our outline starts no walk. New links, and the
 periodic rounds of a quiet node, compare exact roots.
 
 A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the models
@@ -41,8 +41,8 @@ from ringgossip.protocol.core import (
     Send,
     SendArchived,
 )
+from ringgossip.protocol.interfaces.live import OutlineRules
 from ringgossip.protocol.links.rate_limits import PeerQuota
-from ringgossip.protocol.live_updates.outline import Outline
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.wire.messages import (
     CatalogRoot,
@@ -83,17 +83,17 @@ class AntiEntropy:
         *,
         settings: AntiEntropySettings,
         catalog: Catalog,
+        outline: OutlineRules,
         rng: RandomSource,
         now: float,
         shared: Callable[[PeerId], Sequence[str]] = lambda peer: (),
         unverified: Callable[[], int] = lambda: 0,
-        outline: Outline | None = None,
     ) -> None:
         """`shared` returns the optional sets that both a member and this node support."""
         self._settings = settings
         self._shared = shared
         self._catalog = catalog
-        self._outline = outline or Outline(catalog)
+        self._outline = outline
         self._routine_until = -NEVER  # Until then, other nodes may lack routine records that we have.
         self._exact_at = now + settings.exact_interval
         self._rng = rng

@@ -4,6 +4,7 @@
 a living member holds, and which can be read here.
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -17,7 +18,6 @@ from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.content.successions import decision_in, is_apart
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.first_read import FirstRead
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.census import refusal_code
@@ -56,7 +56,7 @@ class Slot(NamedTuple):
     origin: str  # empty: all authors
     name: str  # A folder's trailing slash may be missing.
     is_at_top: bool = False  # Its path lacks the author's subfolder: see `Planner.slot_under`.
-    at: str = ""  # its path, if that is not the usual one: see `folders/delivery/replaced.py`
+    at: str = ""  # its path, if that is not the usual one: see `folders/rules/delivery/replaced.py`
 
     @classmethod
     def of(cls, key: ArtifactKey, by_node: bool | None = None) -> Slot:
@@ -97,11 +97,11 @@ class Choice:
         older_versions: OlderVersionLookup,
         shared_storage: SharedStorage,
         last_checkpoints: LastCheckpoints,
-        first_read: FirstRead,
+        is_reading: Callable[[str, str], bool],
     ) -> None:
         self._membership = context.membership
         self._started_at = context.started_at
-        self._first_read = first_read
+        self._is_reading = is_reading  # whether the bucket may still have a record of a kind and name
         self._last_checkpoints = last_checkpoints
         self._ended_versions = context.ended_versions
         self._name = context.name
@@ -180,7 +180,7 @@ class Choice:
         if delivered is not None and (once or delivered.is_away) and delivered.was_taken(chosen):
             return WhenMissing.LEAVE
         is_new = delivered is None or precedence(delivered) != precedence(chosen)
-        return WhenMissing.LATER if is_new and self._first_read.is_reading(slot.kind, slot.name) else chosen
+        return WhenMissing.LATER if is_new and self._is_reading(slot.kind, slot.name) else chosen
 
     def candidates(
         self, slot: Slot, delivered: DeliveredPath | None, now: float, all_here: bool

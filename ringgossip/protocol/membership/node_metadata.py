@@ -53,7 +53,7 @@ from ringgossip.protocol.membership.releases import is_too_old
 # restored         The same, and it knows that the cluster is not new.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
-# judging:<kind>   Has old files of this kind to publish, unless they are copies (`folders/sharing/turns.py`).
+# judging:<kind>   Has old files of this kind to publish, unless they are copies (`games/rules/turns.py`).
 # ranks:<kind>     May hold outranked versions of this kind only as backup copies.
 # limits:<kind>    Has reached a limit of `keep:`, and holds older versions only as their keeper.
 # crowded          Has `keep:`, and a disk so full that other holders should be the keepers.

@@ -9,9 +9,11 @@ schedule.py   the deadlines
 queries.py    everything that other packages may read
 bounds.py     the limits of the tables, which the simulator checks
 
+`capabilities.py` lists the state machines that the caller passes in.
 `task_tickets.py` connects a verb that publishes with the answer, which passes through `dispatch.py`.
 """
 
+from ringgossip.protocol.peer.capabilities import Capabilities
 from ringgossip.protocol.peer.inputs import PeerCore
 
-__all__ = ["PeerCore"]
+__all__ = ["Capabilities", "PeerCore"]

@@ -183,10 +183,8 @@ _NOTICES: dict[type, _Row] = {
         lambda m, notice, now: m.requests.on_offer_answered(m.me, entry_of(notice.record), "present", now),
     ),
     **_notice(core.UnreadableHere, on_copies.on_shared_copy_unreadable),
-    **_notice(core.BucketNeeded, lambda m, notice, now: m.bucket.fetches.needed(notice, now)),
-    **_notice(
-        core.BucketVersionsNeeded, lambda m, notice, now: m.bucket.discovery.describe(notice.key.hash, now)
-    ),
+    **_notice(core.BucketNeeded, lambda m, notice, now: m.bucket.fetch(notice, now)),
+    **_notice(core.BucketVersionsNeeded, lambda m, notice, now: m.bucket.describe(notice.key.hash, now)),
     **_notice(core.BucketProgressed, on_records.on_bucket_progressed),
     **_notice(core.BucketRead, on_bucket.on_objects_read),
     **_notice(core.BucketChanged, on_bucket.on_contents_changed),

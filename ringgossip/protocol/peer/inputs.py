@@ -19,7 +19,6 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem
-from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.catalog.pointer_rules import FolderRules, IsThere
 from ringgossip.protocol.catalog.version_choice import Slot
@@ -45,6 +44,7 @@ from ringgossip.protocol.core import (
     Signer,
     Source,
 )
+from ringgossip.protocol.interfaces.games import ExtractJob
 from ringgossip.protocol.membership.node_metadata import MemberMetadata, NodeMetadata
 from ringgossip.protocol.peer import (
     dispatch,
@@ -56,12 +56,12 @@ from ringgossip.protocol.peer import (
     on_own_records,
     on_records,
 )
+from ringgossip.protocol.peer.capabilities import Capabilities
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
 from ringgossip.protocol.peer.verbs.table import TASKS
-from ringgossip.protocol.replicas.deleted_games.extraction import ExtractJob
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.protocol.status.run import Reader
@@ -84,13 +84,14 @@ class PeerCore:
         restored: Restored,
         rng: RandomSource,
         now: float,
+        capabilities: Capabilities,
         choose: Choose | None = None,
     ) -> None:
         """`choose` picks the gossip partners, for experiments. Anti-entropy still repairs what it misses."""
         # Only this package and its tests use `machines`; `tests/test_architecture.py` enforces that.
         self.machines = Machines(
             cluster=cluster, signer=signer, facts=facts, seeds=seeds, settings=settings, boot=boot,
-            nonce=nonce, restored=restored, rng=rng, now=now, choose=choose,
+            nonce=nonce, restored=restored, rng=rng, now=now, capabilities=capabilities, choose=choose,
         )  # fmt: skip
         self.query = Queries(self.machines)
         self.me = self.machines.me
@@ -362,7 +363,7 @@ class PeerCore:
         out += m.offering.offer_to_skipped(record, copies, tried)
         return finish(m, out, now)
 
-    def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:
+    def bucket_done(self, ticket: int, result: object, now: float) -> list[Effect]:
         """Handle the result of `UseBucket`."""
         m = self.machines
         effects = finish(m, on_bucket.on_job_done(m, ticket, result, now), now)
@@ -714,7 +715,7 @@ class PeerCore:
     def source_deleted(self, record: Record, now: float) -> list[Effect]:
         """Release our copy of a version whose source the user deleted, once the version is safe."""
         m = self.machines
-        if m.bucket.uploads.hurry_if_ours(record, now):
+        if m.bucket.hurry_if_ours(record, now):
             return finish(m, [], now)  # Otherwise we would download it again, to upload it.
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its source was deleted")
         return finish(m, m.eviction.release(removal, now), now)

@@ -21,12 +21,6 @@ from ringgossip.identity.member import MemberState
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.bucket.access import Access
-from ringgossip.protocol.bucket.bucket import BucketMachine
-from ringgossip.protocol.bucket.contents import Contents
-from ringgossip.protocol.bucket.first_read import FirstRead
-from ringgossip.protocol.bucket.key_holders import KeyHolders
-from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
@@ -48,20 +42,20 @@ from ringgossip.protocol.core import (
     Restored,
     Signer,
 )
+from ringgossip.protocol.download.pending_fetches import PendingFetches
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
+from ringgossip.protocol.interfaces.games import ExtractionRules, HiddenDeletionRules
+from ringgossip.protocol.interfaces.live import AnnouncingRules, BatchRules
 from ringgossip.protocol.key_rotation import KeyRotation
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.links.connections import Dialing, Overlay, Unsent
-from ringgossip.protocol.live_updates.announcing import Announcing
-from ringgossip.protocol.live_updates.audience import Audience
-from ringgossip.protocol.live_updates.batches import Batches
-from ringgossip.protocol.live_updates.outline import Outline
 from ringgossip.protocol.membership.leases import Leases
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import MemberMetadata, kinds_of
 from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.membership.token_admission import TokenAdmission
+from ringgossip.protocol.peer.capabilities import Capabilities
 from ringgossip.protocol.peer.schedule import Schedule
 from ringgossip.protocol.policy.outranked_versions import Ranking
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
@@ -75,9 +69,6 @@ from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.replicas.assignment.rescanner import Rescanner
 from ringgossip.protocol.replicas.assignment.wants import Wants
-from ringgossip.protocol.replicas.deleted_games.extraction import Extraction
-from ringgossip.protocol.replicas.deleted_games.hidden_deletions import HiddenDeletions
-from ringgossip.protocol.replicas.deleted_games.redundant_predecessors import RedundantPredecessors
 from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
 from ringgossip.protocol.replicas.history.expiry import Expiry
 from ringgossip.protocol.replicas.history.stored_form import StoredForm
@@ -85,10 +76,12 @@ from ringgossip.protocol.replicas.history.trash import Trash, disk_at_start
 from ringgossip.protocol.replicas.history.trash_queries import TrashQueries
 from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
+from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 from ringgossip.protocol.replicas.holdings.departed_holders import DepartedHolders
 from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.holdings.key_holders import KeyHolders
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.placement import Placement
@@ -140,6 +133,7 @@ class Machines:
         restored: Restored,
         rng: RandomSource,
         now: float,
+        capabilities: Capabilities,
         choose: Choose | None = None,
     ) -> None:
         self.me = signer.certificate.peer_id
@@ -151,6 +145,7 @@ class Machines:
         self.nonce = nonce
         self.started_at = now
         self._rng = rng
+        self._capabilities = capabilities
         self.was_caught_up = False  # whether a request has seen our catalog agree with a member's
         self.event_throttle = EventThrottle()
         self.limits_hit = LimitsHit()
@@ -210,7 +205,7 @@ class Machines:
     def _build_records(self, cluster: str, facts: MemberMetadata, restored: Restored) -> None:
         """Construct the catalog, and what else is kept for each artifact."""
         self.catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
-        self.outline = Outline(self.catalog)
+        self.outline = self._capabilities.outline(self.catalog)
         self.series = Series(self.catalog)
         self.retirements = Retirements(self.catalog, self.settings.replicas)
         self.flags = PersistedFlags(restored.flags)
@@ -263,7 +258,7 @@ class Machines:
             catalog_root=self.outline.root,
             choose=choose,
         )
-        self.audience = Audience(self.membership, self.rules)
+        self.audience = self._capabilities.audience(self.membership, self.rules)
 
     def _build_links(self) -> None:
         """Construct the machines that open and maintain links to other peers."""
@@ -315,8 +310,6 @@ class Machines:
             unverified=self.admission.waiting,
             outline=self.outline,
         )
-        self.bucket_access = Access(self._rng)
-        self.first_read = FirstRead(rules=self.rules, access=self.bucket_access)
 
     def _build_holdings(self, restored: Restored) -> None:
         """Construct the tables of our copies and those of others, and the uploads from ours."""
@@ -504,12 +497,14 @@ class Machines:
             knows=self.knows_set,
             set_of=self.catalog.set_of,
         )
-        self.announcing: Announcing = Announcing(context, audience=self.audience, knows_set=self.knows_set)
+        self.announcing: AnnouncingRules = self._capabilities.announcing(
+            context, audience=self.audience, knows_set=self.knows_set
+        )
         self.authorship: Authorship = Authorship(
             context,
             store=restored.store,
             fresh=restored.fresh,
-            is_reading=self.first_read.is_reading,
+            is_reading=self._is_bucket_reading,
             has_token_expired=self._has_token_expired,
             may_be_routine=self.announcing.may_be_routine,
             # Whether our previous version stays depends on extraction, which publishes too.
@@ -538,7 +533,7 @@ class Machines:
             older_versions=self.older_versions,
             shared_storage=self.shared_storage,
             last_checkpoints=self.last_checkpoints,
-            first_read=self.first_read,
+            is_reading=self._is_bucket_reading,
         )
         self.growing = GrowingFiles(context)
         self.delivery_needs = DeliveryNeeds(context, self.choice, self.growing)
@@ -597,7 +592,7 @@ class Machines:
             context, self.older_versions, self.repair, self.older_version_repair
         )
         self.awaited_versions = AwaitedVersions(context, self.absent_holders)
-        self.batches: Batches = Batches(
+        self.batches: BatchRules = self._capabilities.batches(
             context,
             audience=self.audience,
             outline=self.outline,
@@ -605,14 +600,11 @@ class Machines:
             unverified=self.admission.waiting,
             lost_versions=self.lost_versions,
         )
-        self.bucket = BucketMachine(
+        self.bucket = self._capabilities.bucket(
             context,
-            self.settings.rules.bucket,
             self.pending_fetches,
             self.older_versions,
             self.older_version_repair,
-            access=self.bucket_access,
-            first_read=self.first_read,
             orders=self._credential_orders,
             is_held=self.lost_versions.is_held_by_member,
             is_caught_up=self._has_compared_or_has_no_seeds,
@@ -623,7 +615,7 @@ class Machines:
             older_versions=self.older_versions,
             repair=self.repair,
             unsent=self.unsent_versions,
-            is_uploading=self.bucket.uploads.is_uploading,
+            is_uploading=self.bucket.is_uploading,
         )
         self.archiving = Archiving(
             self.catalog, is_needed=self._is_record_needed, is_busy=self._is_artifact_busy
@@ -631,15 +623,15 @@ class Machines:
 
     def _build_deleted_games(self, context: Context) -> None:
         """Construct the machines that keep the games which a program has deleted."""
-        self.predecessors = RedundantPredecessors(context, self.guard)
-        self.extraction: Extraction = Extraction(
+        self.predecessors = self._capabilities.predecessors(context, self.guard)
+        self.extraction: ExtractionRules = self._capabilities.extraction(
             context,
             guard=self.guard,
             may_publish=self.authorship.may_publish,
             end_artifact=self.retention_rules.expire,
             caught_up=self._has_compared,
         )
-        self.hidden_deletions: HiddenDeletions = HiddenDeletions(
+        self.hidden_deletions: HiddenDeletionRules = self._capabilities.hidden_deletions(
             context,
             extraction=self.extraction,
             quotas=self.quotas,
@@ -781,10 +773,13 @@ class Machines:
     def _has_compared_or_has_no_seeds(self) -> bool:
         return self._has_compared() or not self.membership.seeds()
 
+    def _is_bucket_reading(self, kind: str, name: str) -> bool:
+        return self.bucket.is_reading(kind, name)  # It is built after the machines that need this.
+
     def _is_record_needed(self, record: Record) -> bool:
         """Return whether we hold a version of an ended artifact, or the bucket awaits its tombstone."""
         is_held = bool(self.versions.held_with_claims(record.key))
-        return is_held or self.bucket.uploads.awaits_tombstone(record)
+        return is_held or self.bucket.awaits_tombstone(record)
 
     def _is_artifact_busy(self, key: ArtifactKey) -> bool:
         """Return whether we are publishing an artifact, or finishing its download after its expiry."""

@@ -7,23 +7,19 @@ from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import CopyConfirmed
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import expired
-from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
-from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.core import BucketChanged, BucketRead, Emit, Out, VerifyRecords
 from ringgossip.protocol.membership.node_metadata import fault_of, read_meta
 from ringgossip.protocol.peer import on_certificates, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 
-def on_job_done(m: Machines, ticket: int, result: Result, now: float) -> Out:
+def on_job_done(m: Machines, ticket: int, result: object, now: float) -> Out:
     """Handle the result of a job, and advertise our access if it has changed."""
-    first_read = m.bucket.first_read
-    had_read_selected = first_read.has_read_selected()
-    was_loaded = first_read.is_loaded
+    progress = m.bucket.read_progress()
     out = m.bucket.done(ticket, result, now)
-    has_progressed = first_read.has_read_selected() != had_read_selected or first_read.is_loaded != was_loaded
-    if has_progressed:
+    if m.bucket.read_progress() != progress:
         m.keep.tick(now)  # Fetches begin now.
     ability = m.bucket.ability()
     if ability != m.rules.bucket_ability:
@@ -53,8 +49,7 @@ def _admit_certificate_or_extension(m: Machines, der: bytes, now: float) -> Out:
     except PeerMisbehaved:
         out, fault = on_certificates.apply_order(m, der, now)
     if fault:
-        warning = "an object in orders/ is not an order of this cluster's authority; it is ignored"
-        return m.bucket.access.fault(b"", warning, now)
+        return m.bucket.on_invalid_order(now)
     return out
 
 
@@ -96,7 +91,7 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     previous_entry = notice.before
     archived = m.catalog.archive.find(notice.key_hash)
     if archived is not None:  # The artifact has ended, and its record has moved from memory to disk.
-        if m.bucket.uploads.awaits_tombstone(archived):
+        if m.bucket.awaits_tombstone(archived):
             m.catalog.recall(notice.key_hash)
         elif has_other_newest and not previous_entry:
             return []  # The first scan reports every stored artifact.
@@ -110,9 +105,7 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
         out += _report_own_version_stored(m, key)
     if previous_entry:  # That version was the bucket's newest, and may have had no other holder.
         m.lost_versions.on_copy_dropped(previous_entry, now)
-    m.bucket.uploads.on_stored_version_changed(newest, now)
-    m.pending_fetches.check(key, now)
-    m.bucket.kept.check(newest, now)
+    m.bucket.on_contents_changed(newest, now)
     m.retention_rules.schedule_pass(newest, now)
     if has_other_newest:
         out += m.lost_versions.on_copy_found(key, now)
@@ -127,6 +120,6 @@ def on_contents_changed(m: Machines, notice: BucketChanged, now: float) -> Out:
 def _report_own_version_stored(m: Machines, key: ArtifactKey) -> Out:
     """Emit `CopyConfirmed` if the bucket's newest version of our artifact is the one that is visible here."""
     visible = m.versions.visible(key)
-    if visible is None or m.bucket.contents.newest.get(key.hash) != entry_of(visible):
+    if visible is None or m.placement.bucket.newest.get(key.hash) != entry_of(visible):
         return []
     return [Emit(CopyConfirmed(key.text, visible.sequence, BUCKET_NAME))]

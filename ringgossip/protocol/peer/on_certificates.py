@@ -83,7 +83,7 @@ def store_certificate(m: Machines, certificate: NodeCertificate, now: float) -> 
     out += m.admission.certificate_arrived(certificate)
     revokes_others = certificate.retires or certificate.generation > 1
     if revokes_others:
-        m.bucket.discovery.orders_changed(now)
+        m.bucket.on_orders_changed(now)
     if m.catalog.retired(certificate.name) != old_retired_generation:
         out += _on_name_retired(m, certificate, now)
     elif old_certificate is not None and _is_revoked_but_in_use(m, old_certificate):
@@ -116,7 +116,7 @@ def apply_order(m: Machines, order: bytes, now: float) -> tuple[Out, str]:
 def _apply_extensions(m: Machines, message: Extensions, sender: PeerId | None, now: float) -> tuple[Out, str]:
     out, fault = m.extensions.received(message, sender, m.dialing.peers())
     if out:
-        m.bucket.discovery.orders_changed(now)
+        m.bucket.on_orders_changed(now)
         for peer in m.membership.alive():  # A new list may be the first to have their token.
             out += m.leases.seen(peer, now)
     out += m.leases.report_received(message.leases, now)

@@ -8,7 +8,7 @@ them all: `machines.py` shows the class of each, whose module explains it. These
   except for `batches.followers`: peers that have subscribed to all our routine records for a while.
 - `rules.weights` scores peers, for example to choose those that we gossip with or push a version to.
 
-`protocol/live_updates/` explains routine versions (`Record.is_routine`). `anchor_of` is equal for a
+`live/rules/` explains routine versions (`Record.is_routine`). `anchor_of` is equal for a
 non-routine version and all the routine ones that follow it.
 """
 
@@ -99,9 +99,7 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     # Notify the machines that wait for it, or that may now upload, remove or offer something.
     m.offers.forget_offerers(record.key)
     update_indexes(m, record.key, now)
-    m.bucket.uploads.on_artifact_changed(record, now)
-    m.pending_fetches.check(record.key, now)
-    m.bucket.kept.check(record, now)
+    m.bucket.on_copy_added(record, now)
     if not m.demand.lacks_needed_files(record):
         out += m.requests.on_copy_confirmed(m.me, record.key.hash, record.sequence, now)
     m.expiry.schedule_sweep_for(record, now)

@@ -172,8 +172,7 @@ def on_record_admitted(
     m.checkpoints.on_record_admitted(record, before)
     m.retention_rules.schedule_pass(record, now)
     m.absent_holders.on_record_admitted(record, before, now)
-    m.bucket.uploads.on_artifact_changed(record, now)
-    m.bucket.kept.check(record, now)
+    m.bucket.on_record_admitted(record, now)
     if before is not None:
         out += _on_record_replaced(m, record, before, now)
     is_listed = not m.catalog.unlisted(record)

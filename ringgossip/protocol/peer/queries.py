@@ -429,7 +429,7 @@ class Queries(MemberQueries):
     def has_unsent_tombstones(self) -> bool:
         """Return whether a record that ends a name may still await its signature, gossip or upload."""
         m = self._m
-        return m.authorship.is_signing() or m.rumors.has_unsent_tombstone() or m.bucket.uploads.is_ending()
+        return m.authorship.is_signing() or m.rumors.has_unsent_tombstone() or m.bucket.is_ending()
 
     def expired_until(self) -> int:
         """Return the Unix time up to which lifetimes have ended, as far as members confirm our clock."""

@@ -9,7 +9,7 @@ other content, to go back to. The outranked ones stay listed, but such a node ho
 - A lost version takes neither of the two places. Nor does one whose save may have lost a file, because
   readers would then use an earlier trainer's save.
 - Never outranked: what its author has pinned or offloaded, or keeps with `versions`, and a pointer's target.
-- Nor is a worker's npz, which gets a path of its own (`folders/delivery/collisions.py`).
+- Nor is a worker's npz, which gets a path of its own (`folders/rules/delivery/collisions.py`).
 - Sidecars follow their file.
 
 The result follows from the catalog and the fallbacks, so nothing is stored or sent. A name with one author

@@ -10,6 +10,5 @@ Each package imports only those above it in this list:
     assignment/      Which nodes should download a version?
     removal/         When may this node delete a copy?
     history/         What becomes of an expired, overwritten or deleted file?
-    deleted_games/   How are games kept that a program has deleted from its database?
     redundancy/      Are there enough copies, and who makes another?
 """

@@ -28,8 +28,8 @@ from ringgossip.kind_names import all_kinds
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Emit, NeedLink, Out, Send, SyncAnswered
+from ringgossip.protocol.interfaces.live import BatchRules
 from ringgossip.protocol.links.rate_limits import TokenBucket
-from ringgossip.protocol.live_updates.batches import Batches
 from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
@@ -150,7 +150,7 @@ class Requests:
     """The state machine that executes `sync` requests."""
 
     def __init__(
-        self, context: Context, *, fetching: Fetching, pending_offers: PendingOffers, batches: Batches
+        self, context: Context, *, fetching: Fetching, pending_offers: PendingOffers, batches: BatchRules
     ) -> None:
         self._batches = batches
         self._me = context.membership.me

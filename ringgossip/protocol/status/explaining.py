@@ -16,7 +16,6 @@ from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BY_DIALLING, NEVER, Cause
 from ringgossip.protocol.download.pull import ASKING, Pull
@@ -25,6 +24,7 @@ from ringgossip.protocol.policy.census import WantedBecause
 from ringgossip.protocol.policy.receiving_rules import Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET_NAME
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.removal.guard import Guard

@@ -10,7 +10,6 @@ from ringgossip.content.sets import JOINED, folders_of
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.kinds import FIRST_KINDS, KINDS
-from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.core import (
     Drop,
     Effect,
@@ -24,6 +23,7 @@ from ringgossip.protocol.core import (
     SendChunk,
 )
 from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET_NAME
 from ringgossip.simulation.disk_effects import Change
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import Carrier

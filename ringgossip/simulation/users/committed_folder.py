@@ -1,4 +1,4 @@
-"""A simulated mirror with `commits`: what `node/commits/` does around `folders/commits.py`.
+"""A simulated mirror with `commits`: what `checkpoints/commits/` does around `checkpoints/rules/commits.py`.
 
 Copying takes no time, and a private copy stays until its version goes.
 """
@@ -7,10 +7,10 @@ from collections.abc import Callable
 from functools import partial
 
 from ringgossip._base.signature import Signature
+from ringgossip.checkpoints.rules.commits import Commit, Commits, FileState
 from ringgossip.config import ShareFolder
 from ringgossip.content.saves import SavedFile
-from ringgossip.folders.commits import Commit, Commits, FileState
-from ringgossip.folders.save_manifests import SaveStatements
+from ringgossip.folders.rules.save_manifests import SaveStatements
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.users.user import User

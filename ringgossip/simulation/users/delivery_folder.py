@@ -1,4 +1,4 @@
-"""The delivery folder of a simulated machine. It carries out what `folders/delivery/planner.py` decides."""
+"""A simulated machine's delivery folder. It carries out what `folders/rules/delivery/planner.py` decides."""
 
 from functools import partial
 from typing import NamedTuple
@@ -8,8 +8,8 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.folders.delivery.links import may_link
-from ringgossip.folders.delivery.planner import Planner, PutVersion, identity
+from ringgossip.folders.rules.delivery.links import may_link
+from ringgossip.folders.rules.delivery.planner import Planner, PutVersion, identity
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath, Entries, may_append
 from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.peer import PeerCore

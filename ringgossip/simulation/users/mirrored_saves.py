@@ -8,12 +8,12 @@ from functools import partial
 from typing import Final
 
 from ringgossip._base.signature import Signature
+from ringgossip.checkpoints.rules.mirror.saves import Saves
 from ringgossip.content.saves import SavedFile
-from ringgossip.folders.mirror.save import SaveBatch
-from ringgossip.folders.mirror.saves import Saves
-from ringgossip.folders.save_manifests import NO_STATEMENT, SaveStatements, Statement
-from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.settling import Settling
+from ringgossip.folders.rules.save_manifests import NO_STATEMENT, SaveStatements, Statement
+from ringgossip.folders.rules.sharing.records import ShareRecords
+from ringgossip.folders.rules.sharing.saves import SaveBatch
+from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore

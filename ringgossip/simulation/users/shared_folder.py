@@ -10,19 +10,21 @@ from functools import partial
 from zlib import crc32
 
 from ringgossip._base.signature import Signature
+from ringgossip.checkpoints.rules.mirror.mirror import Mirror
 from ringgossip.config.settings import ShareFolder
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.filters import fits
-from ringgossip.folders.sharing.records import ShareRecords
-from ringgossip.folders.sharing.settling import PublishedFile, ScanFindings, Settling
-from ringgossip.folders.sharing.targets import assign_target
+from ringgossip.folders.rules.sharing.records import ShareRecords
+from ringgossip.folders.rules.sharing.settling import ScanFindings, Settling
+from ringgossip.folders.rules.sharing.targets import assign_target
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.users.committed_folder import CommittedFolder
 from ringgossip.simulation.users.files import File
 from ringgossip.simulation.users.mirrored_saves import MirroredSaves
 from ringgossip.simulation.users.user import Found, User
+from ringgossip.storage.published.reading import PublishedFile
 
 
 def _signature(name: str, file: File) -> Signature:
@@ -44,6 +46,10 @@ class SharedFolder:
         self._files = user.files
         self._clock = clock
         self._entries = {_settling(share): ShareRecords(share, core) for share in shares if not share.commits}
+        self._deletions = {
+            settling: Mirror(settling.share, core=core, listed=records.listed)
+            for settling, records in self._entries.items()
+        }
         self._shares = shares
         self.committed = [
             CommittedFolder(share, user, core, clock, partial(self._found, share))
@@ -73,7 +79,9 @@ class SharedFolder:
                 and records.adopt_if_published(name, source, source.signature.mtime, core.query.holds)
             ]
             records.first_scan(settling, found, sources, done, clock())
-            records.mirror.absences.restore(name for name in sources if self._selects(settling.share, name))
+            self._deletions[settling].absences.restore(
+                name for name in sources if self._selects(settling.share, name)
+            )
 
     def _selects(self, share: ShareFolder, name: str) -> bool:
         """Return whether this entry is the first that matches. Stories have no `exclude:`."""
@@ -91,13 +99,13 @@ class SharedFolder:
         for settling in sorted(self._entries, key=lambda one: bool(one.share.after)):  # targets first
             share, records, settling.scanned_at = settling.share, self._entries[settling], now
             found, mirrored = self._found(share), self._mirrors.get(settling)
-            missing = records.mirror.absences.scanned(settling, found)
+            missing = self._deletions[settling].absences.scanned(settling, found)
             result += self._singly(settling, found, now) if mirrored is None else mirrored.scanned(found, now)
             for name in found:
                 content = Target.of(share.kind, name, self._files.all[share.kind, name].manifest.root.hex())
                 settling.seen[name].content = content if content == records.as_target(name) else None
             save = None if mirrored is None else mirrored.saves.current
-            decisions = records.mirror.scanned(settling, missing, now, save=save)
+            decisions = self._deletions[settling].scanned(settling, missing, now, save=save)
             self.ends += decisions.ends
             self.releases += decisions.releases
         return result

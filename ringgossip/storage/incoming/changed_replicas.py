@@ -1,7 +1,7 @@
 """Keep a replica that a reader has written to, if its replacement lacks games that their author deleted.
 
 Such a file is no longer the signed version, so it cannot be a predecessor
-(`protocol/replicas/deleted_games/hidden_deletions.py`),
+(`games/rules/deleted_games/hidden_deletions.py`),
 and no other node would accept it. It stays in damaged/, under the same limits: a rolling window costs one
 copy for each turn, other copies do not pile up, and new games come first. The names hold all the state.
 No limit applies if the replacement does not continue the file, as when it has fewer games or was recreated.

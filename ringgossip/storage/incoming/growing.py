@@ -28,7 +28,7 @@ from ringgossip.errors import StoreError
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Content, epoch_of
-from ringgossip.storage.delivery.appending import Chunks, append
+from ringgossip.storage.files.appending import Chunks, append
 from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings

@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from ringgossip._base.signature import Signature
+from ringgossip.content.detected_copies import DetectedCopy
 from ringgossip.content.record import Record, unpack_record
-from ringgossip.folders.sharing.copies import DetectedCopy
 from ringgossip.storage.files.sqlite_files import journal_state
 from ringgossip.storage.index.connection import Index
 

@@ -117,7 +117,7 @@ def _is_short(sample: bytes) -> bool:
 _HIDE_OWN_GAMES: Final = """INSERT INTO meta SELECT 'hides_own_games', 1
     WHERE NOT EXISTS (SELECT * FROM meta WHERE key = 'created_by')"""
 
-# `node/sharing/sent_secrets.py` does that check, because it must sign withdrawals.
+# `folders/sharing/sent_secrets.py` does that check, because it must sign withdrawals.
 _CHECK_SECRETS: Final = """REPLACE INTO meta SELECT 'unchecked_secrets', 1
     WHERE EXISTS (SELECT * FROM publications)"""
 

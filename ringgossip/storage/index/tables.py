@@ -15,9 +15,9 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.folders.sharing.settling import PublishedFile
 from ringgossip.protocol.core import BudgetUsed
 from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.published.reading import PublishedFile
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,6 @@ from ringgossip._base.durable import sync_file
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
-from ringgossip.folders.sharing.reading import Evidence, Reading, Unfinished
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import (
     Handle,
@@ -31,11 +30,12 @@ from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.recently_hashed import mark_fresh
+from ringgossip.storage.layout import Space
 from ringgossip.storage.published.opening import open_source, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead, report_hashed
+from ringgossip.storage.published.reading import Evidence, Reading, Unfinished
 from ringgossip.storage.published.source_rows import SourceRows, to_store
 from ringgossip.storage.published.unsigned import Unsigned, clear
-from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 from ringgossip.weights.save_encoder import SaveEncoder
 
 _SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more than reading the file.
@@ -44,11 +44,9 @@ _SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more th
 class FileReader:
     """Validates and hashes single files. Thread-safe."""
 
-    def __init__(
-        self, *, holdings: Holdings, live: LiveDatabases, rows: SourceRows, unsigned: Unsigned
-    ) -> None:
+    def __init__(self, *, holdings: Holdings, space: Space, rows: SourceRows, unsigned: Unsigned) -> None:
         self._holdings = holdings
-        self._live = live
+        self._space = space
         self._rows = rows
         self._unsigned = unsigned
         self._cloneless: set[int] = set()  # devices on which a reflink failed
@@ -102,7 +100,7 @@ class FileReader:
         source, before = open_source(path, inside)
         temporary = self.temporary_path()
         try:
-            if not self._live.space.allows_reserve(before.size):
+            if not self._space.allows_reserve(before.size):
                 raise Unfinished(f"there is no room to copy {path}")
             with temporary.open("x+b", buffering=0) as copy:
                 copy_range(source, 0, before.size, copy.fileno(), 0)

@@ -12,8 +12,6 @@ from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.formats import judge
 from ringgossip.content.record import FILE_EPOCH
 from ringgossip.errors import ArtifactRefused
-from ringgossip.folders.sharing.finished_files import SAMPLE_BYTES, FileFacts, Method, choose_method, is_log
-from ringgossip.folders.sharing.reading import Reading, StillOpen, TruncatedSave, Unfinished
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import Handle, Signature, read_bytes
 from ringgossip.storage.files.openers import has_writer
@@ -22,8 +20,10 @@ from ringgossip.storage.files.stored_files import StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index.tables import SourceRow
 from ringgossip.storage.published.files import FileReader
+from ringgossip.storage.published.finished_files import SAMPLE_BYTES, FileFacts, Method, choose_method, is_log
 from ringgossip.storage.published.opening import open_source, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
+from ringgossip.storage.published.reading import Reading, StillOpen, TruncatedSave, Unfinished
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
 

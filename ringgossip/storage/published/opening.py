@@ -7,8 +7,8 @@ import stat
 from pathlib import Path
 
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.folders.sharing.reading import Replaced
 from ringgossip.storage.files.disk import PASSING, Signature, open_inside, resolve_inside, store_error
+from ringgossip.storage.published.reading import Replaced
 
 
 def open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:

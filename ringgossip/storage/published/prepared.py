@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.record import Scalar
-from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.storage.files.stored_files import StoredFile
 from ringgossip.storage.index.tables import SourceRow
+from ringgossip.storage.published.reading import Evidence
 
 ProgressCallback = Callable[[str, int, int], None]  # phase, done, total
 

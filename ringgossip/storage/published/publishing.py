@@ -1,7 +1,8 @@
 """Prepare a user's file for publication, without modifying it, and persist its record once that is signed.
 
-Each form of source has a reader, which validates and hashes it: `files.py`, `folders.py`, `databases.py`,
-`growing.py` and `named_files.py`. `unsigned.py` retains the content until its record is persisted.
+Each form of source has a reader, which validates and hashes it: `files.py`, `folders.py`,
+`named_files.py`, and those of `live_sources.py`. `unsigned.py` retains the content until its record is
+persisted.
 """
 
 import contextlib
@@ -28,7 +29,6 @@ from ringgossip.content.record import (
     without_epoch,
 )
 from ringgossip.content.user_metadata import with_facts
-from ringgossip.folders.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage.files.disk import (
@@ -45,40 +45,45 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.weight_deltas import WeightDeltas
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.tables import SourceRow
-from ringgossip.storage.published.databases import DatabaseReader
+from ringgossip.storage.layout import Space
 from ringgossip.storage.published.files import FileReader
 from ringgossip.storage.published.folders import FolderReader
-from ringgossip.storage.published.growing import GrowingReader
+from ringgossip.storage.published.live_sources import LiveSources
 from ringgossip.storage.published.named_files import NamedFileReader
 from ringgossip.storage.published.opening import require_inode, require_plain_path
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
 from ringgossip.storage.published.private_copies import PrivateCopies
+from ringgossip.storage.published.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.storage.published.searching import PreparedSearch
 from ringgossip.storage.published.source_rows import SourceRows
 from ringgossip.storage.published.unsigned import Unsigned
-from ringgossip.storage.snapshots.snapshot_store import LiveDatabases
 
 
 class Publishing:
     """Chooses the reader of a source, and stores the resulting version. Thread-safe."""
 
     def __init__(
-        self, *, holdings: Holdings, live: LiveDatabases, unsigned: Unsigned, deltas: WeightDeltas
+        self,
+        *,
+        holdings: Holdings,
+        space: Space,
+        rows: SourceRows,
+        live: LiveSources,
+        unsigned: Unsigned,
+        deltas: WeightDeltas,
     ) -> None:
         self._deltas = deltas
         self._holdings = holdings
         self._live = live
         self._unsigned = unsigned
-        self._rows = rows = SourceRows(holdings)
-        self._files = FileReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
+        self._rows = rows
+        self._files = FileReader(holdings=holdings, space=space, rows=rows, unsigned=unsigned)
         self._folders = FolderReader(holdings=holdings, rows=rows, unsigned=unsigned)
-        self._databases = DatabaseReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
-        self._growing = GrowingReader(holdings=holdings, live=live, rows=rows, unsigned=unsigned)
         self._named = NamedFileReader(holdings=holdings, files=self._files, rows=rows, unsigned=unsigned)
         self.secret_in = PreparedSearch(holdings=holdings, unsigned=unsigned).secret_in
         self.temporary_path = self._files.temporary_path
         self.private_copies = PrivateCopies(
-            holdings=holdings, space=live.space, temporary_path=self.temporary_path
+            holdings=holdings, space=space, temporary_path=self.temporary_path
         )
 
     def prepare(
@@ -121,9 +126,9 @@ class Publishing:
                 taken = finished
                 is_growing = False
             elif self._needs_snapshot(rules, readable, name):
-                taken = self._databases.read(rules, path, name, progress, inside, recycle, reading)
+                taken = self._live.read_database(rules, path, name, progress, inside, recycle, reading)
             elif rules.live:
-                taken = self._growing.read(rules, path, name, progress, inside, recycle, reading)
+                taken = self._live.read_growing(rules, path, name, progress, inside, recycle, reading)
             elif reading.as_far_as_written:
                 taken = self._files.read_log(rules, path, inside)
             else:
@@ -225,7 +230,7 @@ class Publishing:
         """The content decides. The name only chooses who reads it, and the message if it is neither."""
         if is_jsonl_name(rules.name, name):  # A player without databases needs no helper process.
             return not is_database_file(path)
-        return rules.name == "games" and self._live.helper.is_lines(path)
+        return rules.name == "games" and self._live.is_lines(path)
 
     def persist(self, record: Record, keep_predecessor: bool) -> Steps[Path | None]:
         """Durably write our own record, and its holding if we have a copy; return the copy's path."""

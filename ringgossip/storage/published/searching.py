@@ -9,7 +9,6 @@ from functools import partial
 
 from ringgossip.content.chunks import chunk_length
 from ringgossip.content.manifest import changed_chunks
-from ringgossip.folders.sharing.reading import Unfinished
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, Signature, read_bytes
 from ringgossip.storage.files.secret_scopes import Scope
 from ringgossip.storage.files.secret_search import HEAD_BYTES, KeyTest, Secret, search
@@ -17,6 +16,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.opening import unreadable
 from ringgossip.storage.published.prepared import Prepared
+from ringgossip.storage.published.reading import Unfinished
 from ringgossip.storage.published.unsigned import Unsigned
 
 

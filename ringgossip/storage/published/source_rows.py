@@ -5,7 +5,6 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from ringgossip.content.kinds import Inspection
-from ringgossip.folders.sharing.reading import Evidence
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.stored_files import StoredFile
@@ -13,6 +12,7 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Pending
 from ringgossip.storage.index.tables import SourceRow
+from ringgossip.storage.published.reading import Evidence
 
 
 class SourceRows:

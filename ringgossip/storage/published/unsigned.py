@@ -14,6 +14,7 @@ This module reserves the files for 2 and 3. A thread calls `retain` before `end_
 """
 
 import contextlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -30,8 +31,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
-from ringgossip.storage.published.prepared import Prepared, ProgressCallback, SourceRead
-from ringgossip.storage.snapshots.snapshot_store import LiveDatabases, Snapshot
+from ringgossip.storage.published.prepared import Prepared, SourceRead
 
 
 @dataclass(slots=True)
@@ -53,9 +53,10 @@ class UnsignedContent:
 class Unsigned:
     """Prepared sources that wait for their signed record. Thread-safe."""
 
-    def __init__(self, *, holdings: Holdings, live: LiveDatabases) -> None:
+    def __init__(self, *, holdings: Holdings, release_base: Callable[[StoredFile], None]) -> None:
+        """`release_base` ends the hold that a snapshot in the form of a delta has on its base."""
         self._holdings = holdings
-        self._live = live
+        self._release_base = release_base
         self._waiting: dict[bytes, dict[tuple[str, str], UnsignedContent]] = {}  # by root, and kind and name
         # By thread id, the file that the thread is preparing and has not added to `_waiting` yet.
         self._reserved_by_thread: dict[int, StoredFile] = {}
@@ -107,31 +108,6 @@ class Unsigned:
                 for record in stored.records:
                     row = self._holdings.copies.row(record, stored)
                     self._holdings.index.call(partial(tables.put_holding, row=row))
-
-    def keep_snapshot(
-        self, snapshot: Snapshot, path: Path, before: bytes | None, progress: ProgressCallback | None
-    ) -> StoredFile:
-        """Store a new snapshot of `path`, whose previous one has the root `before`; return its file."""
-        manifest = snapshot.manifest
-        if progress is not None:
-            progress("snapshot", manifest.size, manifest.size)
-        stored = self.find_and_reserve(manifest.root, path, None)
-        if stored is not None:
-            # The source was written to, but its content is identical. Delete or recycle the new snapshot.
-            self._live.forget(snapshot)
-            # If the existing file reads some of its chunks from the user's file, open that file again.
-            self._live.open_source(stored)
-            return stored
-        stored = self._live.keep(snapshot)
-        try:
-            self._holdings.manifests.store(manifest, before or b"")
-        except BaseException:
-            # The snapshot may be what filled the disk. Close it, release its delta base, and delete it.
-            self._holdings.files.forget(stored)
-            self._live.settled(stored)
-            clear(stored.path)
-            raise
-        return stored
 
     def end_reading(self) -> None:
         """Stop protecting the file that `find_and_reserve` has returned to this thread."""
@@ -224,7 +200,7 @@ class Unsigned:
             return
         # The table does not list it, so no version uses it. Close it, and release its delta base.
         self._holdings.files.forget(stored)
-        self._live.settled(stored)
+        self._release_base(stored)
         if stored.kind is not StoredFileKind.USER:
             remove(stored.path)
 

@@ -22,7 +22,7 @@ from ringgossip.storage.files import inotify
 from ringgossip.storage.files.disk import remove
 from ringgossip.storage.files.openers import is_on_volume, refuses_lease
 from ringgossip.storage.files.private_folders import PrivateFolder
-from ringgossip.storage.snapshots.locks import SHARED, lock_owner, try_lock, unlock
+from ringgossip.storage.files.sqlite_locks import SHARED, lock_owner, try_lock, unlock
 
 _FLAGS: Final = os.O_RDWR | os.O_CLOEXEC
 _HOLE_BYTES: Final = 1 << 20

@@ -27,7 +27,7 @@ ROGUE: Program = (
     "-c",
     """
 import ringgossip.content.record as record
-import ringgossip.node.publisher as publisher
+import ringgossip.folders.publishing.publisher as publisher
 import ringgossip.storage.published.publishing as publishing
 record.check_artifact_name = lambda name: None
 publisher.require_artifact_name = publishing.require_artifact_name = lambda name: name

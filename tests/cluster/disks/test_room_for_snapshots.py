@@ -18,8 +18,8 @@ HASTY = {"ringgossip.node.overlays.INTERVAL": 0.1, "ringgossip.node.overlays.OVE
 FULL = HASTY | {"ringgossip.storage.layout.free_bytes": bool}  # one byte; a lambda cannot be pickled
 TIGHT = HASTY | {
     "ringgossip.storage.layout._TIGHT_FRACTION": 0.0,
-    "ringgossip.storage.snapshots.overlays.SHED_FROM": 0,
-    "ringgossip.storage.snapshots.overlays.IDLE_SECONDS": 0.0,
+    "ringgossip.live.snapshots.overlays.SHED_FROM": 0,
+    "ringgossip.live.snapshots.overlays.IDLE_SECONDS": 0.0,
 }
 
 

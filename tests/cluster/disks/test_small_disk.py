@@ -16,7 +16,7 @@ SMALL_DISK = """
 import runpy
 from ringgossip.storage import layout
 from ringgossip.storage.incoming import spares
-from ringgossip.storage import store
+from ringgossip.runtime import store
 spares.clone = lambda *_: False
 layout.free_bytes = lambda data: store.MIN_FREE_BYTES + 12_000_000 - layout.allocated(data / "replicas")
 runpy.run_module("ringgossip", run_name="__main__")

@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 from ringgossip.cli import main
-from ringgossip.collecting.reading import Collected
 from ringgossip.errors import UsageError
+from ringgossip.games.collecting.reading import Collected
 from tests.helpers import selfplay
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.collected import make

@@ -42,7 +42,7 @@ HASTY = """
 from ringgossip.bucket import upload
 from ringgossip.cli import main
 from ringgossip.protocol import key_rotation
-from ringgossip.protocol.bucket import discovery
+from ringgossip.bucket.rules import discovery
 
 upload._MAX_PATCHES = 2
 discovery.SCAN_INTERVAL = 3.0

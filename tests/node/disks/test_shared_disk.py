@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.node.shared_disk import SharedDisk, mount_of
+from ringgossip.runtime.shared_disk import SharedDisk, mount_of
 from tests.helpers.checkpoints import folder_content, write
 from tests.helpers.stores import MIB, content, manifest_of, record_of
 
@@ -84,7 +84,7 @@ def test_verified_file_is_not_hashed_again(
     disk: SharedDisk, record: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk.verify(record, RELATIVE)
-    monkeypatch.setattr("ringgossip.node.shared_disk.hash_stream", None)
+    monkeypatch.setattr("ringgossip.runtime.shared_disk.hash_stream", None)
     assert disk.verify(record, RELATIVE) == tmp_path / "mnt" / RELATIVE
 
 

@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.trio, pytest.mark.usefixtures("publi
 # The real process, except that it dies while it reads one source, as if it were out of memory.
 KILLED = """
 import os
-from ringgossip.collecting import merging, process
+from ringgossip.games.collecting import merging
+from ringgossip.games.collecting import process
 merge = merging.Merger.merge
 def dies(self, source, following):
     if source.artifact == "a.db":
@@ -74,8 +75,8 @@ async def test_skipped_game_is_named_and_the_peer_stays_healthy(nodes, tmp_path:
 async def test_source_that_kills_the_process_degrades_and_costs_only_itself(
     nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.node.collecting.command", lambda _: [sys.executable, "-c", KILLED])
-    monkeypatch.setattr("ringgossip.node.collecting._MIN_BACKOFF", 0.05)
+    monkeypatch.setattr("ringgossip.games.collector.command", lambda _: [sys.executable, "-c", KILLED])
+    monkeypatch.setattr("ringgossip.games.collector._MIN_BACKOFF", 0.05)
     async with collecting(nodes, tmp_path) as peer:
         await peer.publish("games", make(tmp_path / "a.db", [1]))
         await peer.publish("games", make(tmp_path / "b.db", [2]))

@@ -7,9 +7,9 @@ import pytest
 
 from ringgossip.cli.status import _text
 from ringgossip.config.settings import Bandwidth
+from ringgossip.runtime.store import Store
 from ringgossip.service.host import open_peer
 from ringgossip.storage.incoming.receiving import Receiving
-from ringgossip.storage.store import Store
 from tests.helpers.peer_configs import config as config
 from tests.helpers.waiting import TIMEOUT, until_async
 

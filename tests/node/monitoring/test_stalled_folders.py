@@ -8,11 +8,11 @@ import pytest
 from ringgossip._base import progress
 from ringgossip.cli import doctor
 from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.folders.sharing.scanning import scan_folder
 from ringgossip.node.monitoring import stalled_folders
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing.scanning import scan_folder
-from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.files import disk
+from ringgossip.storage.files.staging import Staging
 from tests.helpers.peer_configs import config as config
 from tests.helpers.waiting import TIMEOUT, until_async
 

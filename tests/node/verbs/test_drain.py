@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.config import ShareFolder
-from ringgossip.node.sharing.scanning import selected_among
+from ringgossip.folders.sharing.scanning import selected_among
 from ringgossip.service.host import open_peer
 from tests.helpers.peer_configs import config as config
 from tests.helpers.waiting import TIMEOUT, until_async

@@ -10,6 +10,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
+from ringgossip.live.rules.outline import Outline
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy, Out
 from ringgossip.protocol.core import LimitHit, LinkId, NeedLink, Send
 from ringgossip.protocol.settings import AntiEntropySettings
@@ -38,7 +39,11 @@ class Side:
         for number in records:
             self.catalog.admit(RECORDS[number])
         self.machine = AntiEntropy(
-            settings=AntiEntropySettings(), catalog=self.catalog, rng=Random(seed), now=0.0
+            settings=AntiEntropySettings(),
+            catalog=self.catalog,
+            outline=Outline(self.catalog),
+            rng=Random(seed),
+            now=0.0,
         )
         self.late: list[bytes] = []
 
@@ -169,7 +174,9 @@ def test_differing_roots_are_exchanged_once() -> None:
 def test_walk_requests_are_rate_limited_per_member() -> None:
     side = Side(1, list(range(len(RECORDS))), [0, 1, 2])
     settings = AntiEntropySettings(units_each_second=100.0, units_at_once=5000.0)
-    machine = AntiEntropy(settings=settings, catalog=side.catalog, rng=Random(1), now=0.0)
+    machine = AntiEntropy(
+        settings=settings, catalog=side.catalog, outline=Outline(side.catalog), rng=Random(1), now=0.0
+    )
     steps = DigestStep(1, "games", 1, True, False, 0, 0, 0, 4, b"", b"", bytes(16 * 4))
     wanted = RecordsWanted("games", RECORDS[1].key.hash)
 
@@ -227,7 +234,12 @@ def test_walk_is_cancelled_when_roots_agree_again() -> None:
 def test_first_comparison_waits_for_the_optional_sets(heard: dict[float, str], exchanges: int) -> None:
     catalog = Catalog(CLUSTER)
     machine = AntiEntropy(
-        settings=AntiEntropySettings(), catalog=catalog, rng=Random(0), now=0.0, shared=lambda peer: ["files"]
+        settings=AntiEntropySettings(),
+        catalog=catalog,
+        outline=Outline(catalog),
+        rng=Random(0),
+        now=0.0,
+        shared=lambda peer: ["files"],
     )
     messages = {
         "root": CatalogRoot(catalog.root),

@@ -10,12 +10,12 @@ from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
 from ringgossip.content.pointers import KEPT_VERSIONS, Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.folders.writing.contents import Content
+from ringgossip.folders.writing.ledger import DeliveredPath
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
 from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
-from ringgossip.storage.delivery.contents import Content
-from ringgossip.storage.delivery.ledger import DeliveredPath
 from tests.helpers.cores import KB, core, give_input, long_world_of
 
 USUAL = RuleSettings(want=("models",), copies=1)

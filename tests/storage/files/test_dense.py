@@ -9,11 +9,11 @@ from contextlib import closing
 import pytest
 
 from ringgossip._base.descriptors import open_fd
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files import openers
 from ringgossip.storage.files.dense import DenseFile
 from ringgossip.storage.files.disk import ChunkChanged, read_bytes, write_at
 from ringgossip.storage.incoming import receiving, spares
-from ringgossip.storage.store import Store
 from tests.helpers.four_versions import CHUNK, DATA, download, replica, version
 from tests.helpers.games import large_games
 from tests.helpers.stores import MIB, manifest_of, publish, read_all

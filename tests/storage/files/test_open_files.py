@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.node.sharing.selection import Selection
+from ringgossip.folders.sharing.selection import Selection
 from ringgossip.storage.files import stored_files
 from ringgossip.storage.files.disk import Handle, Signature
 from ringgossip.storage.files.stored_files import IDLE_SECONDS, OpenFiles, StoredFile, StoredFileKind

@@ -11,11 +11,11 @@ import pytest
 from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files import disk, openers
 from ringgossip.storage.files.private_folders import stated
 from ringgossip.storage.holdings.whole_copies import why_whole
 from ringgossip.storage.incoming import spares
-from ringgossip.storage.store import Store
 from ringgossip.storage.upkeep.probe import PrivateVolumes, VolumeCapabilities, probe
 from tests.helpers.four_versions import DATA, download, replica, version
 

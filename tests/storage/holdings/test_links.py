@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.folders import copy_with_times
 from ringgossip.storage.holdings import links
 from ringgossip.storage.incoming import in_place, receiving, spares
-from ringgossip.storage.store import Store
 from tests.helpers.four_versions import DATA, download, follow, replica, version
 from tests.helpers.stores import MIB, read_all
 

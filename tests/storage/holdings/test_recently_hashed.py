@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from ringgossip.content.chunks import decompress, hash_bytes
-from ringgossip.folders.sharing.reading import Reading, Unfinished
 from ringgossip.net.buffers import BufferPool
 from ringgossip.net.compressed_chunks import CompressedChunks
 from ringgossip.net.outbox import Body, Outbox
 from ringgossip.protocol.core import SendChunk
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import ChunkChanged, Signature
 from ringgossip.storage.holdings import reader, recently_hashed, weight_deltas
 from ringgossip.storage.published import files
-from ringgossip.storage.store import Store
+from ringgossip.storage.published.reading import Reading, Unfinished
 from tests.helpers.stores import MIB, content, flip, publish
 
 DATA = content(2 * MIB)

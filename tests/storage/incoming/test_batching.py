@@ -6,11 +6,11 @@ from functools import partial
 import pytest
 
 from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.storage import layout
 from ringgossip.storage.files import group_sync
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.index import manifest_cache
-from ringgossip.storage.store import Store
 from tests.helpers.stores import content, fill, manifest_of, publish, read_all, receive, record_of
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from ringgossip.content import chunks
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from ringgossip.weights import floats
 from tests.helpers.floats import around, versions
 from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of

@@ -7,8 +7,8 @@ import pytest
 
 from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.storage.holdings.copies import LocalCopies
-from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import folder_content
 from tests.helpers.stores import read_all, receive
 

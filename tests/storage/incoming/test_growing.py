@@ -11,8 +11,8 @@ import pytest
 
 from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
 from ringgossip.storage.incoming import growing
-from ringgossip.storage.store import Store
 from tests.helpers.stores import content, fill, flip, manifest_of, read_all, receive, record_of
 
 pytestmark = pytest.mark.usefixtures("both_formats")

@@ -16,8 +16,9 @@ import pytest
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
+from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.incoming import in_place, receiving, spares
-from ringgossip.storage.store import NoRoom, Store
 from tests.helpers.four_versions import CHUNK, DATA, download, replica
 from tests.helpers.stores import MIB, flip, manifest_of, read_all, record_of
 
@@ -239,7 +240,7 @@ def test_version_that_a_peer_downloads_causes_no_third_copy(store: Store, monkey
 
 
 def test_interrupted_download_counts_as_free_space(store: Store, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.store.disk_use", lambda _: DiskUse(100 * MIB, 0))
+    monkeypatch.setattr("ringgossip.runtime.store.disk_use", lambda _: DiskUse(100 * MIB, 0))
     manifest = manifest_of(os.urandom(5 * MIB), CHUNK)
     record = record_of(manifest, "shard.npz", kind="npz")
     store.reserve(record)

@@ -6,7 +6,7 @@ from threading import Event, current_thread, main_thread
 
 import pytest
 
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.stores import MIB, content, fill, manifest_of, read_all, receive, record_of
 from tests.helpers.waiting import TIMEOUT
 

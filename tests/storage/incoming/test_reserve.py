@@ -10,9 +10,9 @@ from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.descriptors import open_fd
 from ringgossip.config.settings import DiskRules
+from ringgossip.runtime.store import Store
 from ringgossip.storage.incoming import receiving, reserve, spares
 from ringgossip.storage.layout import allocated
-from ringgossip.storage.store import Store
 from tests.helpers.four_versions import CHUNK, DATA, download, follow, replica, version
 from tests.helpers.stores import MIB, manifest_of, record_of
 

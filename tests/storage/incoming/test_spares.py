@@ -13,9 +13,9 @@ import pytest
 
 from ringgossip.content.chunks import compress
 from ringgossip.content.record import Record
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files import disk
 from ringgossip.storage.index import tables
-from ringgossip.storage.store import Store
 from tests.helpers.stores import MIB, content, fill, manifest_of, read_all, receive, record_of
 from tests.helpers.stores import flip as flip_keeping_mtime
 from tests.helpers.waiting import until
@@ -392,7 +392,7 @@ def test_with_reflinks_a_clone_is_updated_and_no_spare_is_kept(
 
 @linux
 def test_crash_keeps_received_files_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.store.save_hashed", lambda *_: None)  # that of a clean stop
+    monkeypatch.setattr("ringgossip.runtime.store.save_hashed", lambda *_: None)  # that of a clean stop
     with Store.open(tmp_path / "data") as store:
         receiver = Receiver(store)
         receiver.receive(FIRST)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ringgossip.content.archive import ArchiveReason, entry_for
 from ringgossip.content.record import Record
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.artifacts import Origin, manifest_of
 
 ALICE = Origin()

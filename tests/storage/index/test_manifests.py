@@ -11,10 +11,10 @@ import pytest
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import NoRoom, Signature
 from ringgossip.storage.index import manifest_cache, manifests, tables
 from ringgossip.storage.index.tables import ChangesRow
-from ringgossip.storage.store import Store
 from tests.helpers import stores
 from tests.helpers.artifacts import manifest_of
 from tests.helpers.games import large_games

@@ -4,7 +4,7 @@ import sqlite3
 from pathlib import Path
 
 from ringgossip.content.record import ArtifactKey
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.old_formats import as_format_2
 
 KEY = ArtifactKey("games", "alice", "games.db")

@@ -8,11 +8,11 @@ from ringgossip._base.signature import Signature
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record, VersionAttributes
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files import stored_files
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings.table import StoredFiles
 from ringgossip.storage.published import files
-from ringgossip.storage.store import Store
 from tests.helpers.artifacts import Origin, manifest_of
 from tests.helpers.stores import MIB, content, publish
 

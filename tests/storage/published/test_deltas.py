@@ -15,9 +15,9 @@ import pytest
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
+from ringgossip.live.snapshots import snapshot_store
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
-from ringgossip.storage.snapshots import snapshot_store
-from ringgossip.storage.store import Store
 from tests.helpers.games import large_games
 from tests.helpers.stores import flip, publish, read_all, record_of
 from tests.helpers.waiting import until
@@ -278,7 +278,7 @@ def test_failed_make_whole_leaves_the_delta_intact(
         if why == "no room":
             monkeypatch.setattr(store._space, "min_free_bytes", 2**60)
         else:
-            monkeypatch.setattr("ringgossip.storage.snapshots.snapshot_store.write_at", full)
+            monkeypatch.setattr("ringgossip.live.snapshots.snapshot_store.write_at", full)
         with pytest.raises(NoRoom):
             store.expand_delta(record)
     assert store.path_of(record) is None and snapshots(store) == before

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.live.snapshots.helper import SnapshotHelper
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.published import originals
-from ringgossip.storage.snapshots.helper import SnapshotHelper
 
 pytestmark = pytest.mark.linux
 

@@ -11,11 +11,11 @@ import pytest
 
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import Record
+from ringgossip.live.snapshots import overlays, snapshot_store
+from ringgossip.live.snapshots.helper import SnapshotHelper
+from ringgossip.runtime.store import Store
 from ringgossip.storage import layout
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
-from ringgossip.storage.snapshots import overlays, snapshot_store
-from ringgossip.storage.snapshots.helper import SnapshotHelper
-from ringgossip.storage.store import Store
 from tests.helpers.games import large_games
 from tests.helpers.stores import publish, read_all
 

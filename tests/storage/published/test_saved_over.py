@@ -8,7 +8,7 @@ import pytest
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
-from ringgossip.storage.store import Store
+from ringgossip.runtime.store import Store
 from tests.helpers.checkpoints import write
 from tests.helpers.stores import MIB, content, publish, read_all, record_of
 

@@ -8,8 +8,8 @@ import pytest
 
 from ringgossip.content.record import VersionAttributes
 from ringgossip.protocol.policy.persisted_flags import EVICTED
+from ringgossip.runtime.store import Store
 from ringgossip.storage.published import sources
-from ringgossip.storage.store import Store
 from tests.helpers.checkpoints import folder_content, write
 from tests.helpers.stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
@@ -25,8 +25,8 @@ def store(tmp_path: Path) -> Iterator[Store]:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [0.0]
-    for module in ("published.sources", "store"):
-        monkeypatch.setattr(f"ringgossip.storage.{module}.monotonic", lambda: now[0])
+    for module in ("storage.published.sources", "runtime.store"):
+        monkeypatch.setattr(f"ringgossip.{module}.monotonic", lambda: now[0])
     return now
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ArtifactRefused
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files import disk
 from ringgossip.storage.files.disk import open_inside, resolve_inside
-from ringgossip.storage.store import Store
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ from typing import cast
 
 import pytest
 
-from ringgossip.storage.files.disk import Signature
+from ringgossip.live.snapshots.helper import SnapshotHelper
+from ringgossip.runtime.store import Store
+from ringgossip.storage.files.disk import ChunkChanged, Signature
 from ringgossip.storage.index import tables
-from ringgossip.storage.snapshots.helper import SnapshotHelper
-from ringgossip.storage.store import ChunkChanged, Store
 from tests.helpers.games import create_games_db
 from tests.helpers.stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 

@@ -16,8 +16,9 @@ from ringgossip._base import disks
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.errors import StoreError
+from ringgossip.runtime.store import Store
+from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.holdings import history
-from ringgossip.storage.store import NoRoom, Store
 from ringgossip.storage.upkeep import packing
 from tests.helpers.checkpoints import folder_content
 from tests.helpers.floats import trained

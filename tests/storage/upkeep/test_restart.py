@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.index import manifests, tables
-from ringgossip.storage.store import Store
 from tests.helpers.release_cases import at_release
 from tests.helpers.stores import manifest_of, record_of
 

@@ -9,8 +9,8 @@ from typing import Final
 from ringgossip.content.record import NO_ATTRS, ArtifactKey, VersionAttributes
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.replicas.holdings.required_copies import (
     Copy,
     Holder,

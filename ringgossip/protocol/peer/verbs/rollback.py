@@ -19,7 +19,6 @@ from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_l
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.catalog.rollback import is_rollback, source_of, source_sequence
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import Published, PublishRefused
@@ -28,6 +27,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.task_tickets import publication_ticket_of
 from ringgossip.protocol.peer.verbs import later_saves, rollback_advice, versions
 from ringgossip.protocol.peer.verbs.wait import slot_of, wait_for_catalog
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
 from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
 from ringgossip.protocol.requests.tasks import Pause, Task
 

@@ -15,7 +15,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
-from ringgossip.protocol.live_updates.batches import FOLLOW_SECONDS
+from ringgossip.protocol.interfaces.live import FOLLOW_SECONDS
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.policy.rules import OVERDUE
@@ -44,7 +44,7 @@ def _wait_for_bucket(m: Machines, slot: Slot, deadline: float) -> Task[None]:
     out = m.bucket.prioritise_name(slot.kind, slot.name, m.tasks.now)
     if out:
         yield Pause(out, m.tasks.now)
-    while m.bucket.first_read.is_reading(slot.kind, slot.name) and m.tasks.now < deadline:
+    while m.bucket.is_reading(slot.kind, slot.name) and m.tasks.now < deadline:
         yield Pause([], deadline)
 
 
@@ -198,7 +198,7 @@ def _answer_for(m: Machines, slot: Slot, local: Record, *, newest: Record, winne
     now = m.tasks.now
     if winner != newest and is_older(local, newest):
         return Arrived(local, newest, "no living node holds it")
-    if m.bucket.first_read.is_reading(slot.kind, slot.name):
+    if m.bucket.is_reading(slot.kind, slot.name):
         return Arrived(local, why="the bucket may have a later version, but is still being read")
     if m.rules.has_unconfirmed_expiry(local):
         return Arrived(local, why=f"{local.key.text} may have expired: {OVERDUE}")

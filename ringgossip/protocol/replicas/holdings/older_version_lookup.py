@@ -17,7 +17,6 @@ from typing import NamedTuple
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     LINK,
@@ -28,6 +27,7 @@ from ringgossip.protocol.core import (
     Send,
     WantChanged,
 )
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 

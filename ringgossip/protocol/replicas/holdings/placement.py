@@ -24,13 +24,13 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import Members, members_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.contents import BUCKET, Contents
 from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.links.connections import Dialing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import Incumbents, is_spot, selects
 from ringgossip.protocol.policy.receiving_rules import Candidate, Refusal, may_push
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, Contents
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords

@@ -171,7 +171,7 @@ class ReplicaMap:
         their next digest.
 
         The caller limits the audience when our copy of a growing file merely moves from version 40 to 41,
-        which changes nothing for most peers (`protocol/live_updates/`). It never does when we gain our first
+        which changes nothing for most peers (`live/rules/`). It never does when we gain our first
         copy of an artifact or drop our last.
         """
         entry = entry_of(record)

@@ -87,7 +87,7 @@ class Causes:
         | `NO_ROOM` | as for `SURPLUS`, but a retired author's version usually needs no pledges |
         | `SURPLUS` or `NO_ROOM` of an outranked version | stricter rules hold: see `_unmet_for_outranked` |
         | `SOURCE_DELETED` | the version is safe elsewhere: see `_unmet_for_deleted_source` |
-        | `ROTATED` | we published the version; `folders/mirror/own_copies.py` checks the other conditions |
+        | `ROTATED` | we published the version; `checkpoints/rules/mirror/own_copies.py` checks the rest |
         | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
         | `UNDO_OVER` | it is the previous version of a model, or has expired (`history/undo_copies.py`) |
         """

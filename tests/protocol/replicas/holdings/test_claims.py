@@ -12,10 +12,10 @@ import pytest
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import EPOCH
 from ringgossip.content.sidecars import bundle_metadata
+from ringgossip.games.rules.deleted_games import extraction
 from ringgossip.protocol.core import Cause
 from ringgossip.protocol.peer import on_copies
 from ringgossip.protocol.peer.verbs import gc
-from ringgossip.protocol.replicas.deleted_games import extraction
 from ringgossip.protocol.replicas.holdings.claims import TEXTS, Claim, public_name
 from ringgossip.protocol.replicas.holdings.inventory import LEASE_SECONDS
 from ringgossip.protocol.requests.answers import GcRequest

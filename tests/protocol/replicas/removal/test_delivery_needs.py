@@ -10,10 +10,10 @@ from ringgossip._base.disk_use import DiskUse
 from ringgossip.config.settings import DiskRules, Keep
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Record
+from ringgossip.folders.writing.ledger import DeliveredPath
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
-from ringgossip.storage.delivery.ledger import DeliveredPath
 from tests.helpers.cores import KB, core, give_input, long_world_of
 
 USUAL = RuleSettings(want=("models", "files"), copies=1)

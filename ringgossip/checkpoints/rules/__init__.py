@@ -1,0 +1,1 @@
+"""The decisions about checkpoints, without I/O. The simulator runs them too."""

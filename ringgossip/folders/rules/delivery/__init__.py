@@ -1,0 +1,1 @@
+"""The decisions behind `deliver:`: which version each path of a folder holds."""

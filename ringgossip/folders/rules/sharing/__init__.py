@@ -1,0 +1,1 @@
+"""The decisions behind `share:`: when a file is published, and what follows when it is renamed."""

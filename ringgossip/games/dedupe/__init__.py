@@ -1,0 +1,1 @@
+"""`dedupe`: publish and deliver no games twice, although hosts have copies of a file."""

@@ -1,0 +1,1 @@
+"""The decisions about games, without I/O. The simulator runs them too."""

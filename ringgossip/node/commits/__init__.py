@@ -1,4 +1,0 @@
-"""Shared folders with `commits: true`: the I/O for the decisions of `folders/commits.py`.
-
-The program says when its save is complete, so this package imports none of the code that guesses that.
-"""

@@ -1,0 +1,1 @@
+"""What the core needs from the rules of each capability, which it does not import."""
