@@ -16,7 +16,7 @@ from ringgossip.cli.demo.data import write_checkpoint
 from tests.helpers import buckets
 from tests.helpers.cluster import Cluster, Node
 from tests.helpers.games import add_games, create_games_db
-from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.releases import NEWEST, bucket_rules, python_of
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -141,7 +141,7 @@ def test_both_groups_of_an_upgrade_read_what_the_other_wrote(cluster: Cluster, t
     bucket = {"url": f"file://{disk}", "interval_seconds": 0, "prune": True}
     hasty = (
         "from ringgossip.protocol.catalog import authorship; authorship.ALONE = 0.5\n"
-        "from ringgossip.bucket.rules import fetches; fetches.GRACE = 0\n"
+        f"{bucket_rules('fetches')}.GRACE = 0\n"
         "from ringgossip.bucket import upload; upload._MAX_PATCHES = 2\n"
         "from ringgossip.cli import main; exit(main())"
     )

@@ -21,7 +21,7 @@ from tests.helpers.cluster import Cluster, Node, each, everywhere
 from tests.helpers.deliveries import reload, save
 from tests.helpers.games import large_games
 from tests.helpers.release_cases import at_release
-from tests.helpers.releases import NEWEST, python_of
+from tests.helpers.releases import NEWEST, bucket_rules, python_of
 from tests.helpers.waiting import TIMEOUT, until
 
 # An old peer lists an upgraded member as alive until its probes have failed. With this program they never do.
@@ -38,14 +38,13 @@ exit(main())
 """
 # A peer that begins a new base after two patches, and often scans its bucket, so that it prunes soon.
 # It also rejects a replaced gossip key after two seconds.
-HASTY = """
+HASTY = f"""
 from ringgossip.bucket import upload
 from ringgossip.cli import main
 from ringgossip.protocol import key_rotation
-from ringgossip.bucket.rules import discovery
 
 upload._MAX_PATCHES = 2
-discovery.SCAN_INTERVAL = 3.0
+{bucket_rules("discovery")}.SCAN_INTERVAL = 3.0
 key_rotation.USE_AFTER = key_rotation.END_AFTER = 1.0
 exit(main())
 """
