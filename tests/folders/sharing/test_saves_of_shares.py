@@ -68,6 +68,7 @@ async def test_refused_file_does_not_keep_back_the_rest_of_its_folder(start, a, 
 async def test_models_of_a_folder_that_was_not_renamed_are_independent(start, a, b):
     await begin(a)
     finish(a, "run/small", 10, "models")
+    await trio.sleep(2)  # Within the settle time. Two threads would otherwise race to publish first.
     finish(a, "run/large", LARGE, "models")
     assert await states(b, "models", 50) == [{"run/small"}, {"run/small", "run/large"}]
 
