@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from ringgossip._base.bit_set import set_of
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
@@ -43,8 +44,8 @@ class _Spread:
     seed: bool  # We had the complete content before we served any of it.
     given: dict[int, list[PeerId]] = field(default_factory=dict)  # chunk -> peers that we sent it to
     pullers: dict[PeerId, None] = field(default_factory=dict)  # served or redirected, in arrival order
-    # The chunks that redirects have named, by peer and by how often it had returned to us before.
-    named: dict[tuple[PeerId, int], set[int]] = field(default_factory=dict)
+    # Bit sets of the chunks that redirects have named, by peer and by how often it had returned to us.
+    named: dict[tuple[PeerId, int], int] = field(default_factory=dict)
     is_exported: bool = False  # A chunk went to another zone.
 
 
@@ -107,16 +108,15 @@ class Referrals:
         # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
         # next. Skip those that we sent to this peer, which may still be in flight. Skip those that it knows
         # of too: a late worker would otherwise get the same list in reply to each of a thousand requests.
-        named = spread.named.setdefault((peer, wanted.referred), set())
-        named.add(first)
+        named = spread.named.get((peer, wanted.referred), 0) | 1 << first
         recent = (
             index
             for index, takers in reversed(spread.given.items())
-            if index not in named and peer not in takers and self._is_spent(takers, peer, copies)
+            if not named >> index & 1 and peer not in takers and self._is_spent(takers, peer, copies)
         )
         spread.pullers[peer] = None
         spent = [first, *islice(recent, _NAMED - 1)]
-        named.update(spent)
+        spread.named[peer, wanted.referred] = named | set_of(spent)
         return spent, self._alternatives(spread, peer, wanted, chunks)
 
     def _alternatives(self, spread: _Spread, peer: PeerId, wanted: QueuedChunk, chunks: int) -> list[PeerId]:
