@@ -101,7 +101,7 @@ class Rules:
         self._plans: dict[str, Plan] = {}  # cached replication plan per kind; cleared when `myself` changes
 
         # What other state machines report about this node.
-        self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
+        self.bucket_ability = ""  # advertises our access to the bucket; see `key_holders.py`
         self.kinds = all_kinds(catalog.kinds)  # including the named ones, which change only with a restart
         self.limited_kinds: tuple[str, ...] = ()  # those for which we have reached a limit of `keep:`
         self.is_leaving = False  # during a drain, and for a while after it

@@ -111,7 +111,8 @@ class DrainCounting:
         if self._are_enough(run, item, expected):
             possible = expected_domains  # No new holder is needed.
         else:
-            self._placement.short_in_drain[item.record] = item.is_exact  # `bucket/audit.py` verifies these.
+            # `bucket/rules/audit.py` verifies these.
+            self._placement.short_in_drain[item.record] = item.is_exact
             possible = expected_domains | self._possible_domains(item, stand_ins)
 
         without_room = self._placement.staying_members(item.without_room)
