@@ -580,6 +580,8 @@ class NodeRecovered(Signal):
 class OrphanGamesDetected(Signal):
     """`ORPHAN_GAMES_DETECTED`: the node's games are pulled at critical priority."""
 
+    KIND = "games"
+
 
 SIGNALS: dict[str, type[Signal]] = {
     "TRAINING_STARTED": TrainingStarted,

@@ -71,6 +71,33 @@ class Kind:
         """Whether its files are SQLite databases or JSON Lines, whose earlier versions may matter."""
         return self.live and not self.appends
 
+    # --- what only built-in kinds do: the core asks these, and names no kind ----------------------
+
+    @property
+    def has_checkpoints(self) -> bool:
+        """Whether its files form saves and series, in which a later one replaces an earlier one."""
+        return self.name == "models"
+
+    @property
+    def rescues_games(self) -> bool:
+        """Whether its games are collected, and outlast their deletion and the replacement of their player."""
+        return self.name == "games"
+
+    @property
+    def is_ranked(self) -> bool:
+        """Whether readers need only the leading versions of a name that several authors publish."""
+        return self.name in ("models", "npz")
+
+    @property
+    def has_history(self) -> bool:
+        """Whether holders keep its overwritten and deleted files, so that users can roll them back."""
+        return self.is_ranked or self.name == "files" or self.name not in KINDS
+
+    @property
+    def may_have_run_files(self) -> bool:
+        """Whether its folders may have the logs and settings of a training run, which may contain tokens."""
+        return self.name in ("models", "files") or self.name not in KINDS
+
 
 # Logs, metrics, configurations and scripts. It gives way to a program's own kind of this name.
 FILES: Final = Kind(

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import ringgossip
+from ringgossip.kinds import FIRST_KINDS
 from ringgossip.simulation.world import World
 
 PACKAGE = Path(ringgossip.__file__).parent
@@ -52,6 +53,8 @@ FLOORS = (
 FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in rooms}
 
 CAPABILITIES = ("live", "bucket", "queues", "folders", "checkpoints", "games")
+
+CORE_ROOMS = ("protocol", "net", "storage", "runtime")
 
 # The packages of `protocol/replicas/`, lowest first.
 REPLICA_LAYERS = ("holdings", "assignment", "removal", "history", "redundancy")
@@ -195,6 +198,17 @@ def imports_past_interfaces(module: Module) -> list[str]:
     return found
 
 
+def named_kinds(module: Module) -> list[str]:
+    """Return where the core writes the name of a built-in kind, instead of asking its `Kind`."""
+    if module.room not in CORE_ROOMS or not any(f'"{kind}"' in module.text for kind in FIRST_KINDS):
+        return []
+    return [
+        f"{module.name}:{node.lineno}: names the kind {node.value!r}: ask a property of Kind"
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Constant) and node.value in FIRST_KINDS
+    ]
+
+
 def style_violations(module: Module) -> list[str]:
     found = []
     if not (ast.get_docstring(module.tree) or "").strip():
@@ -291,6 +305,10 @@ def test_other_packages_use_only_inputs_and_queries_of_the_core() -> None:
 @pytest.mark.slow
 def test_capabilities_import_each_other_only_through_their_interfaces() -> None:
     assert [line for module in MODULES for line in imports_past_interfaces(module)] == []
+
+
+def test_core_names_no_kind() -> None:
+    assert [line for module in MODULES for line in named_kinds(module)] == []
 
 
 def test_replica_packages_import_only_lower_ones() -> None:
@@ -396,6 +414,11 @@ def test_import_past_an_interface_is_detected() -> None:
     text = "from ringgossip.folders.writing.ledger import Ledger"
     assert imports_past_interfaces(module("ringgossip.games.collector", text))
     assert not imports_past_interfaces(module("ringgossip.node.peer", text))
+
+
+def test_kind_named_in_the_core_is_detected() -> None:
+    assert named_kinds(module("ringgossip.storage.layout", 'first = kind in ("npz", "x")'))
+    assert not named_kinds(module("ringgossip.games.collector", 'first = kind == "games"'))
 
 
 def test_relative_imports_are_resolved() -> None:

@@ -29,6 +29,7 @@ from ringgossip.content.record import Record
 from ringgossip.content.sets import CERTIFICATES, JOINED, SETS, kind_of
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.backlog import BATCH, RecordBacklog
 from ringgossip.protocol.core import (
     LINK,
@@ -56,7 +57,6 @@ from ringgossip.wire.messages import (
 )
 
 _LIMIT = "comparisons of its catalog"
-FIRST_KIND = "models"
 _SET_ROOTS_TIMEOUT = 2.0  # seconds after the catalog root; only a linked peer sends them
 _FAR_BEHIND = 256  # records that one step of a walk finds missing
 _SENT_FIRST = 4000  # listed records; as many as may wait for their certificates at the receiver
@@ -417,11 +417,11 @@ class AntiEntropy:
             return []
         self._linked[peer] = True
         sets, room, out = {*SETS, *self._shared(peer)}, _SENT_FIRST, Out()
-        for kind in sorted(catalog.kinds, key=lambda kind: kind != FIRST_KIND):
+        for kind in sorted(catalog.kinds, key=lambda kind: not KINDS[kind].has_checkpoints):
             packed = (record.packed for record in self._in_play(kind) if catalog.set_of(record) in sets)
             chosen = list(islice(packed, room))
             out += self._batches(chosen, peer)
-            if kind == FIRST_KIND and len(chosen) < room:
+            if KINDS[kind].has_checkpoints and len(chosen) < room:
                 out.append(Send(peer, Records(()), LINK))
             room -= len(chosen)
         self._quota.spend(peer, _SENT_FIRST - room, now)

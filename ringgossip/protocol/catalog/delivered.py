@@ -1,5 +1,6 @@
 """What a delivery folder remembers of a path, and the rules that depend on nothing else."""
 
+from functools import cache
 from io import BytesIO
 from typing import Final, NamedTuple
 
@@ -49,7 +50,9 @@ class Content(NamedTuple):
         return cls(Manifest(len(data), chunk_size, hashes).root.hex(), len(data), chunk_size)
 
 
-_EMPTY_MODEL: Final = Content.of_bytes(b"", KINDS["models"].chunk_size).root
+@cache
+def _empty_root(chunk_size: int) -> str:
+    return Content.of_bytes(b"", chunk_size).root
 
 
 class DeliveredPath(NamedTuple):
@@ -127,7 +130,8 @@ class DeliveredPath(NamedTuple):
     @property
     def is_marker(self) -> bool:
         """Whether the path holds an empty file among models. A link has no size, so its root decides."""
-        return self.key.kind == "models" and self.root == _EMPTY_MODEL
+        kind = KINDS[self.key.kind]
+        return kind.has_checkpoints and self.root == _empty_root(kind.chunk_size)
 
     def is_of(self, kind: str, name: str) -> bool:
         """Return whether this is the entry of a file or folder with this name, by any author."""
@@ -175,7 +179,7 @@ class Entries(dict[str, DeliveredPath]):
 
     def users_models(self) -> list[str]:
         """Return the paths at which a user's own file or symlink stands in for a model file."""
-        return sorted(self._index.get(("users", "models"), ()))
+        return sorted(self._index.get(("users", "model"), ()))
 
     def paths_of(self, key: ArtifactKey) -> list[str]:
         """Return the paths that have a version of an artifact of games."""
@@ -202,12 +206,12 @@ def _labels(path: str, entry: DeliveredPath | None) -> set[tuple[str, str]]:
         return set()
     labels = {"subject": entry.subject, "target": entry.target.rpartition("@")[0], "root": entry.root}
     if (
-        entry.key.kind == "models"
+        KINDS[entry.key.kind].has_checkpoints
         and entry.signature
         and not (entry.contents or entry.key.name.endswith("/"))
     ):
-        labels["users"] = "models"
-    if entry.key.kind == "games" and not entry.subject and path not in _usual_paths(entry.key):
+        labels["users"] = "model"
+    if KINDS[entry.key.kind].rescues_games and not entry.subject and path not in _usual_paths(entry.key):
         labels["key"] = entry.key.text
     return {label for label in labels.items() if label[1]}
 

@@ -47,7 +47,6 @@ from ringgossip.content.record import (
 )
 from ringgossip.content.sidecars import bundle_attrs, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
-from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
@@ -98,7 +97,8 @@ class RetentionRules:
     def _matching(self, kind: str, name: str) -> list[RetentionRule]:
         if subject_of(name) != name:
             return []  # Sidecars get their terms from their file, and expire with it.
-        if is_extract(ArtifactKey(kind, self._name, name)) or (kind == "games" and source_name(name) != name):
+        is_remainder = KINDS[kind].rescues_games and source_name(name) != name
+        if is_remainder or is_extract(ArtifactKey(kind, self._name, name)):
             return []  # It ends with its source, and must not displace a database from `newest`.
         name = name.removesuffix("/")
         return [
@@ -138,13 +138,12 @@ class RetentionRules:
     def _allows_undo(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether this is a model for which the user has not asked for exactly one version."""
         by_rule = next((rule.versions for rule in self._matching(key.kind, key.name) if rule.versions), None)
-        return key.kind == "models" and not attrs.one_version and by_rule != 1
+        return KINDS[key.kind].has_checkpoints and not attrs.one_version and by_rule != 1
 
     def _allows_history(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether a name's kind has a history, and the user has not chosen its number of versions."""
         is_chosen = attrs.one_version or any(rule.versions for rule in self._matching(key.kind, key.name))
-        has_history = key.kind in ("models", "npz", "files") or is_named_kind(key.kind)
-        return has_history and not is_chosen
+        return KINDS[key.kind].has_history and not is_chosen
 
     def will_expire(self, key: ArtifactKey, attrs: VersionAttributes) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
@@ -427,7 +426,8 @@ def _checkpoint_of(rule: RetentionRule, name: str) -> str:
             return checkpoint_in(folder, name)
     # `*.pth` counts files or saves, even in `round-1/`, which may be a whole run.
     selects_files = all(splitext(glob)[1] for glob in globs)
-    folder = usual_folder(name) if selects_files or rule.kind != "models" else checkpoint_folder(name)
+    counts_checkpoints = KINDS[rule.kind].has_checkpoints and not selects_files
+    folder = checkpoint_folder(name) if counts_checkpoints else usual_folder(name)
     return (folder or name).removesuffix("/")
 
 
@@ -444,7 +444,7 @@ def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
         folder = _folder_of(rule, record.name)
         if not folder and may_be_companion(record) and folders_of(record.name)[-1] in with_weights:
             continue
-        if rule.kind == "models":
+        if KINDS[rule.kind].has_checkpoints:
             checkpoint = checkpoint_of(record, partial(_folder_of, rule))
         else:
             checkpoint = Checkpoint(path=folder or record.name)

@@ -31,7 +31,7 @@ _MEETING_SECONDS: Final = 30.0
 
 def outranks(kind: str, other: str) -> bool:
     """Return whether `kind` takes a path from `other`. Between any other two kinds the first keeps it."""
-    return kind == "models" != other
+    return KINDS[kind].has_checkpoints and kind != other
 
 
 def _is_prefix(record: Record, delivered: DeliveredPath | None) -> bool:
@@ -277,7 +277,7 @@ class Choice:
 
     def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:
         """Return the authors whose data is missing because `shown` has their path."""
-        if slot.kind == "models":  # A later model is meant to replace an earlier one.
+        if KINDS[slot.kind].has_checkpoints:  # A later model is meant to replace an earlier one.
             return []
         versions = self.versions_by_author(slot)
         roots = [version.root for version in versions if version.key == shown]

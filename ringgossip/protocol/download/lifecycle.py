@@ -415,13 +415,13 @@ def _may_go_soon(record: Record) -> bool:
     A tiny file is not worth the extra messages, unless it is part of a save and has no step in its name.
     On a slow link `step.json` arrives as late as the shards, which cannot be delivered without it.
     """
-    if record.kind != "models" or record.is_preview:
+    if not KINDS[record.kind].has_checkpoints or record.is_preview:
         return False
     return record.size > TINY_BYTES or (bool(record.attrs.partners) and not numbering_of(record.name).step)
 
 
 def _is_offered_checkpoint(pull: Pull) -> bool:
-    is_checkpoint = pull.record.kind == "models" or _is_part_of_save(pull.record)
+    is_checkpoint = KINDS[pull.record.kind].has_checkpoints or _is_part_of_save(pull.record)
     return is_checkpoint and bool(pull.asked or pull.offered())
 
 

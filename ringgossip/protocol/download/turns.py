@@ -28,6 +28,7 @@ from ringgossip.content.order import Position, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.series import numbering_of, possible_series, series_of
+from ringgossip.content.steps import KIND
 from ringgossip.protocol.core import NEVER
 
 _SHORT_TURN: Final = 1.0  # seconds
@@ -203,7 +204,7 @@ class CheckpointTurns:
         """Return a file of the checkpoint that goes next."""
         needed = self._first_needed(series) if series.was_newest else None
         (*_, name), origin = series.waiting[-1]
-        newest = self._waiting[ArtifactKey("models", origin, name)]
+        newest = self._waiting[ArtifactKey(KIND, origin, name)]
         series.was_newest = needed is None or _groups(needed)[0] == _groups(newest)[0]
         return needed or newest
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.extracts import extracted_from
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
 
 INTERVAL: Final = 30.0  # seconds between two calls of `observe`
 _MAX_STEP: Final = 2 * INTERVAL  # After a longer gap this peer was suspended, and saw nothing.
@@ -80,7 +81,7 @@ def why_spared(
 ) -> str:
     """Return why the author of these listed records is retired only by name; empty if nothing spares it."""
     for record in records:
-        if record.kind == "models":
+        if KINDS[record.kind].has_checkpoints:
             return f"{record.key.text} is a listed model"
         if record.attrs.pinned or is_pinned(record.key):
             return f"{record.key.text} is pinned"

@@ -79,7 +79,7 @@ def with_narrowed_role(me: Candidate, *, collects: bool) -> Candidate:
     taken_whole = {rule.kind for rule in rules if rule.match == "*" and not rule.exclude}
     narrowed = {rule.kind for rule in rules} - taken_whole
     if collects:
-        narrowed.discard("games")
+        narrowed = {kind for kind in narrowed if not KINDS[kind].rescues_games}
     if narrowed.isdisjoint(wanted_kinds(me)):
         return me
     return replace(me, want=tuple(kind for kind in wanted_kinds(me) if kind not in narrowed))

@@ -62,7 +62,7 @@ def rank_of(
         rank += _NON_UPDATE_STEP
     if lane is SizeClass.BULK:
         rank += _BULK_STEP
-    if lane is SizeClass.BULK and kind == "models":
+    if lane is SizeClass.BULK and KINDS[kind].has_checkpoints:
         rank += _BULK_STEP * bisect(_MODEL_SIZES, size)
     return rank
 

@@ -26,9 +26,10 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.content.sidecars import bundle_key, is_bundle, subject_of
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Out, RankChanged
 
-RANKED_KINDS: Final = ("models", "npz")
+RANKED_KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.is_ranked)  # All are built in.
 _MAX_LEADING: Final = 2  # the winner, and one version to go back to
 _DELAY: Final = 1.0  # seconds to wait, so that one pass handles all records of a save
 

@@ -65,7 +65,7 @@ def is_pushed(kind: str, games: int | None, min_games: int) -> bool:
 
     `games` is the number of completed games in it; if that is unknown (None), the publication is pushed.
     """
-    if kind != "games" or games is None:
+    if not KINDS[kind].rescues_games or games is None:
         return True
     return games >= min_games
 

@@ -22,6 +22,7 @@ from ringgossip.filters import Skipping, with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.kind_names import all_kinds
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Emit, Out
 from ringgossip.protocol.membership.node_metadata import (
     CROWDED,
@@ -343,8 +344,7 @@ class Rules:
         Otherwise each restart of the trainer would make the players copy all games once more.
         """
         member = self.candidate(peer)
-        is_consumer = member is not None and not member.ephemeral and wants_some(member, "games")
-        if left and not is_consumer:
+        if left and (member is None or member.ephemeral or not _wants_games(member)):
             self.weights.on_member_gone(peer)
             self.on_members_changed(now, peer)
         else:
@@ -462,3 +462,7 @@ def _with_disk(facts: MemberMetadata, disk: DiskUse | None) -> MemberMetadata:
     if disk is None:
         return replace(facts, disk_used=None, disk_free=None)
     return replace(facts, disk_used=round(disk.share, 2), disk_free=disk.free)
+
+
+def _wants_games(member: Candidate) -> bool:
+    return any(wants_some(member, kind.name) for kind in KINDS.values() if kind.rescues_games)

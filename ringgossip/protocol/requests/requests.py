@@ -616,7 +616,7 @@ class Signals:
         with suppress(UsageError):
             board, players = parse_config_key(signal.config_key)
         asked = SyncRequest(
-            data_type="games", priority="critical", source_node=signal.node_id, reason=ORPHANS,
+            data_type=signal.KIND, priority="critical", source_node=signal.node_id, reason=ORPHANS,
             sync_type="priority", board_type=board, num_players=players,
         )  # fmt: skip
         self._own_tickets -= 1

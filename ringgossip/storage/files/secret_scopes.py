@@ -19,6 +19,7 @@ from posixpath import basename, splitext
 from typing import Final
 
 from ringgossip.kind_names import is_named_kind
+from ringgossip.kinds import KINDS
 
 
 class Scope(Enum):
@@ -64,7 +65,6 @@ _FOLDER_WORDS: Final = {
 _KIND_WORDS: Final = {**_FOLDER_WORDS, **_meaning(Area.RUN, "script code")}
 _WORD: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
-_RUN_KINDS: Final = ("models", "files")
 _ARGUMENTS: Final = "training_args.bin"  # The Trainer of transformers pickles `hub_token` into it.
 _LOG_FILE: Final = re.compile(r"\.(log|out|err|wandb)(\.\d+)?\Z|tfevents")
 _TABLES: Final = (".jsonl", ".ndjson", ".csv", ".tsv")
@@ -94,7 +94,7 @@ def scope_in(area: Area, path: str) -> Scope:
 
 
 def _area_of_share(kind: str, name: str, source: Path) -> Area:
-    if kind not in _RUN_KINDS and not is_named_kind(kind):
+    if not KINDS[kind].may_have_run_files:
         return Area.DATA_SET
     by_folder = _last_word(_shared_folder(name, source), _FOLDER_WORDS)
     area = _last_word(kind, _KIND_WORDS) or by_folder

@@ -32,6 +32,7 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.content.series import numbering_of
 from ringgossip.errors import StoreError
+from ringgossip.kinds import KINDS
 from ringgossip.storage.files.disk import ChunkChanged, Signature, copy_range, sync_folder
 from ringgossip.storage.files.folders import copy_folder, folder_signature, remove_all
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
@@ -252,7 +253,7 @@ class PrivateCopies:
 def is_new_model(record: Record) -> bool:
     """Return whether a version is a model that was saved just before its publication."""
     saved_at = record.attrs.modified_ns // 10**6
-    return record.kind == "models" and record.attrs.published_at < saved_at + _NEW_FOR
+    return KINDS[record.kind].has_checkpoints and record.attrs.published_at < saved_at + _NEW_FOR
 
 
 def restore_private_copies(holdings: Holdings, stored_files: Collection[StoredFile]) -> None:

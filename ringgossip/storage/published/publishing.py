@@ -230,7 +230,7 @@ class Publishing:
         """The content decides. The name only chooses who reads it, and the message if it is neither."""
         if is_jsonl_name(rules.name, name):  # A player without databases needs no helper process.
             return not is_database_file(path)
-        return rules.name == "games" and self._live.is_lines(path)
+        return rules.rescues_games and self._live.is_lines(path)
 
     def persist(self, record: Record, keep_predecessor: bool) -> Steps[Path | None]:
         """Durably write our own record, and its holding if we have a copy; return the copy's path."""

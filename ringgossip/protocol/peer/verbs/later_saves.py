@@ -24,6 +24,7 @@ from ringgossip.content.series import numbering_of, series_of
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.errors import TimedOut
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.rollback import is_rollback, rolled_back_series
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.peer.machines import Machines
@@ -45,7 +46,7 @@ class Undoing(NamedTuple):
 def plan(m: Machines, target: Record, save: list[Record], deadline: float) -> Task[Undoing]:
     """Return how to undo the saves after `save`, of which the user has named `target`."""
     undoing = Undoing([], [], [])
-    later = _later_files(m, target, save) if target.kind == "models" else []
+    later = _later_files(m, target, save) if KINDS[target.kind].has_checkpoints else []
     if not later:
         return undoing
     saved_at = _time_of(save)

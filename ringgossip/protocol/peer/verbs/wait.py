@@ -12,7 +12,6 @@ from ringgossip.content.order import is_older, latest
 from ringgossip.content.record import Record
 from ringgossip.errors import TimedOut
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
 from ringgossip.protocol.catalog.version_choice import ANY_AUTHOR, Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
 from ringgossip.protocol.interfaces.live import FOLLOW_SECONDS
@@ -52,7 +51,7 @@ def _wait_for_comparison(m: Machines, slot: Slot, deadline: float) -> Task[None]
     """Wait until anti-entropy has stayed settled for a moment. A node without seeds does not wait."""
     caught_up_at = deadline
     while not m.was_caught_up and m.membership.seeds() and m.tasks.now < deadline:
-        if slot.kind == FIRST_KIND and m.admission.has_models():
+        if KINDS[slot.kind].has_checkpoints and m.admission.has_models():
             return  # The comparisons go on for as long as ended records arrive.
         if m.anti_entropy.is_settled():
             caught_up_at = min(caught_up_at, m.tasks.now + _OTHER_ROOTS_DELAY)

@@ -15,6 +15,7 @@ from dataclasses import replace
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import (
@@ -91,7 +92,7 @@ class Wants:
 
     def has_only_skipping_holders(self, record: Record) -> bool:
         """Return whether a model's only full copies will be backups on readers that skip files of it."""
-        if record.kind != "models" or self._placement.bucket.takes(record.kind):
+        if not KINDS[record.kind].has_checkpoints or self._placement.bucket.takes(record.kind):
             return False
         holders = [holder for holder in self.chosen_holders(record) if holder.name != record.origin]
         return bool(holders) and all(skips_part_of(holder, record) for holder in holders)

@@ -94,7 +94,7 @@ class Inventory:
             del self._complete[record.root]
 
     def _add_to_indexes(self, record: Record) -> None:
-        if record.kind == "games" and not record.is_jsonl:
+        if KINDS[record.kind].rescues_games and not record.is_jsonl:
             self._databases[record] = None
         self.by_origin.setdefault(record.origin, {})[record] = None
         self._bytes[record.kind] += record.size

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
 from ringgossip.protocol.policy.census import WantedBecause, refusal_code
@@ -183,7 +184,7 @@ class KeyHolders:
 
     def _upload_key(self, record: Record) -> bytes:
         """Return the rendezvous key of an upload. Versions with the same key get the same writer."""
-        if record.kind != "models":
+        if not KINDS[record.kind].has_checkpoints:
             return record.key.hash
         # Writers that split a save fall behind at different rates, and then upload parts of different saves.
         return hash_bytes(record.origin.encode())

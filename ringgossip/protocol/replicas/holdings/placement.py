@@ -212,7 +212,7 @@ class Placement:
 
     def peers_with_extract(self, record: Record) -> list[PeerId]:
         """Return the peers that have reduced this version to an extract, and so still have all its games."""
-        if record.kind != "games":
+        if not KINDS[record.kind].rescues_games:
             return []
         peers = []
         for extract in self._catalog.by_precedence(record.kind, extract_name(record)):

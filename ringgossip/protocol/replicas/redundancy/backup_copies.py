@@ -144,7 +144,7 @@ class BackupCopies:
         10 GB, long before a holder has found all those games in its new file (`content/successions.py`).
         """
         context, successions = self._context, self._context.catalog.successions
-        if record.kind != "games" or not self._demand.is_unhurried_backup(record):
+        if not KINDS[record.kind].rescues_games or not self._demand.is_unhurried_backup(record):
             return False
         if successions.about(record.name, file_id(record)) is not None:
             return successions.is_continued(record)

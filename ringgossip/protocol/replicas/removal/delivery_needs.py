@@ -100,7 +100,7 @@ class DeliveryNeeds:
         previous = self._lacking.pop((folder, usual_slot), None)
         old_needs = previous.needs if previous else ()
         record = self._choice.awaited(slot, has, now)
-        if record is None or (record.kind == "games" and folder.slot_of(record.key) != slot):
+        if record is None or (KINDS[record.kind].rescues_games and folder.slot_of(record.key) != slot):
             return self._replace_needs(old_needs, (), now)
 
         is_lacking = _is_newer_pointer(record, has) or not folder.has(slot, record.root.hex())

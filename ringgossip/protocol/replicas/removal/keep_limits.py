@@ -128,7 +128,7 @@ class KeepRules:
         return [rule for rule in self._rules.settings.keep if rule.kind == kind]
 
     def _new_window(self, kind: str) -> Window | CheckpointWindow:
-        window_class = CheckpointWindow if kind == "models" else Window
+        window_class = CheckpointWindow if KINDS[kind].has_checkpoints else Window
         return window_class(self._keep_rules_of(kind), self._wall_ms)
 
     def _is_exempt(self, key: ArtifactKey) -> bool:
@@ -136,7 +136,7 @@ class KeepRules:
 
     def _is_inherited(self, key: ArtifactKey) -> bool:
         """Return whether a name of ours has games that another machine has played."""
-        newest = self._catalog.get(key) if key.kind == "games" else None
+        newest = self._catalog.get(key) if KINDS[key.kind].rescues_games else None
         return newest is not None and (not self._versions.is_ours(newest) or decision_in(newest) is not None)
 
     def _rebuild(self, now: float) -> None:
