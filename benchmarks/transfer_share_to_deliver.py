@@ -33,7 +33,7 @@ import _syncthing
 from _cluster import cluster, cpu_seconds, enter_namespace, random_file, scratch, wait_until
 from _report import progress, skipped, table
 
-from ringgossip.node.sharing.watcher import POLL_INTERVAL
+from ringgossip.folders.sharing.watcher import POLL_INTERVAL
 
 _SMALL_BYTES = 10_000
 _WATCH_DELAY = POLL_INTERVAL / 2

@@ -209,6 +209,18 @@ def named_kinds(module: Module) -> list[str]:
     ]
 
 
+def writes_to_settling(module: Module) -> list[str]:
+    """Return where another package assigns to the state of a shared folder, which only `folders/` may."""
+    if module.room in ("folders", "simulation") or "settling" not in module.text:
+        return []  # The simulator stands in for the attempts of `folders/sharing/`.
+    return [
+        f"{module.name}:{node.lineno}: changes {ast.unparse(node)}: add a method to Settling"
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if re.search(r"(settling|seen|seen\[.*\])$", ast.unparse(node.value))
+    ]
+
+
 def style_violations(module: Module) -> list[str]:
     found = []
     if not (ast.get_docstring(module.tree) or "").strip():
@@ -309,6 +321,10 @@ def test_capabilities_import_each_other_only_through_their_interfaces() -> None:
 
 def test_core_names_no_kind() -> None:
     assert [line for module in MODULES for line in named_kinds(module)] == []
+
+
+def test_only_folders_change_what_scans_have_seen() -> None:
+    assert [line for module in MODULES for line in writes_to_settling(module)] == []
 
 
 def test_replica_packages_import_only_lower_ones() -> None:
@@ -421,6 +437,11 @@ def test_kind_named_in_the_core_is_detected() -> None:
     assert not named_kinds(module("ringgossip.games.collector", 'first = kind == "games"'))
 
 
+@pytest.mark.parametrize("text", ["self._settling.held = {}", "settling.seen[name].busy |= True"])
+def test_write_to_settling_is_detected(text: str) -> None:
+    assert writes_to_settling(module("ringgossip.games.dedupe.shared", text))
+
+
 def test_relative_imports_are_resolved() -> None:
     inside = module("ringgossip.wire", "from . import codec", is_package=True)
     assert list(imports(inside)) == [(1, "ringgossip.wire.codec")]
@@ -495,8 +516,8 @@ def test_commits_import_nothing_that_observes() -> None:
     )
     rules = (
         "ringgossip.checkpoints.rules.commits",
-        "ringgossip.folders.rules.tombstones",
-        "ringgossip.folders.rules.save_manifests",
+        "ringgossip.checkpoints.rules.tombstones",
+        "ringgossip.checkpoints.rules.save_manifests",
     )
     used = [
         name for module in MODULES if module.name.startswith(drivers + rules) for _, name in imports(module)

@@ -1,4 +1,4 @@
-"""The map (`ringgossip/README.md`) lists every package. It and `CONTRIBUTING.md` name only real paths."""
+"""The map (`ringgossip/README.md`) leads to every package, and fits two screens. It names only real paths."""
 
 import ast
 import re
@@ -12,6 +12,7 @@ PACKAGE = Path(ringgossip.__file__).parent
 REPOSITORY = Path(__file__).parent.parent
 MAP = PACKAGE / "README.md"
 OUTSIDE = ("tests", "benchmarks", "simulations", ".ci")
+CAPABILITIES = ("live", "bucket", "queues", "folders", "checkpoints", "games")
 TREE = re.compile(r"```.*?```", re.DOTALL)
 
 
@@ -36,11 +37,16 @@ def rooms(package: Path) -> set[str]:
 
 
 def missing_rooms(text: str, package: Path) -> list[str]:
+    """Return the packages that neither the map names, nor the `__init__.py` of a package above them."""
     named = set(re.findall(r"`([\w./-]+/)`", text))
+    for top in rooms(package):
+        if (init := package / top / "__init__.py").exists():
+            paths = paths_of(init.read_text(encoding="utf-8"))
+            named.update(f"{top}{folder}/" for path in paths for folder in (Path(path), *Path(path).parents))
     return sorted(rooms(package) - named)
 
 
-@pytest.mark.parametrize(("page", "min_paths"), [("README.md", 100), ("CONTRIBUTING.md", 50)])
+@pytest.mark.parametrize(("page", "min_paths"), [("README.md", 40), ("CONTRIBUTING.md", 100)])
 def test_every_path_on_the_page_exists(page: str, min_paths: int) -> None:
     text = (PACKAGE / page).read_text(encoding="utf-8")
     assert len(paths_of(text)) > min_paths
@@ -48,8 +54,12 @@ def test_every_path_on_the_page_exists(page: str, min_paths: int) -> None:
     assert [path for path in wrong_paths(text) if path != "node.yaml"] == []
 
 
-@pytest.mark.parametrize("room", ["live", "bucket", "queues", "folders", "checkpoints", "games"])
-def test_capability_describes_its_way_through_real_files(room: str) -> None:
+def test_map_fits_two_screens() -> None:
+    assert len(MAP.read_text(encoding="utf-8").splitlines()) <= 80
+
+
+@pytest.mark.parametrize("room", [*CAPABILITIES, "protocol", "protocol/replicas", "storage", "simulation"])
+def test_package_describes_its_way_through_real_files(room: str) -> None:
     text = (PACKAGE / room / "__init__.py").read_text(encoding="utf-8")
     assert len(paths_of(text)) > 10
     assert [path for path in wrong_paths(text) if not (PACKAGE / room / path).exists()] == []

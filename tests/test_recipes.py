@@ -1,4 +1,4 @@
-"""The recipes in `ringgossip/README.md` for adding a kind or a strategy.
+"""The recipes in `ringgossip/CONTRIBUTING.md` for adding a kind or a strategy.
 
 Each test registers one as a program would, then uses it in the simulator or on real peers, some of which
 do not know it.

@@ -1,7 +1,7 @@
 """The bucket: an object store or a folder that holds a copy of each version, for when all machines are gone.
 
-Members with keys divide the work among themselves. For the core, the bucket is one more holder, and
-`protocol/replicas/holdings/bucket_contents.py` says what it has. All else that the core needs is listed in
+Members with keys divide the work among themselves (`rules/key_holders.py`). For the core, the bucket is one
+more holder, and `rules/contents.py` says what it has. All else that the core needs is listed in
 `protocol/interfaces/bucket.py`.
 
 | step | decides | acts |
@@ -20,5 +20,6 @@ threads. `layout.py` has the format, and `restore.py` is the script that reads i
 # The modules that `runtime/` and the other capabilities may import.
 INTERFACE = (
     "driver",
+    "rules.key_holders",
     "upload",
 )

@@ -32,7 +32,7 @@ from ringgossip.content.saves import partners_of
 from ringgossip.content.shards import index_of, save_of, shard_count, shard_names
 from ringgossip.errors import OperationFailed, PeerMisbehaved
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.replicas.holdings.bucket_contents import StoredVersions
+from ringgossip.protocol.replicas.holdings.bucket_holder import StoredVersions
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object

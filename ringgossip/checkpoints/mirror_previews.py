@@ -9,9 +9,9 @@ import trio
 
 from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.previews import PreviewOffers
+from ringgossip.checkpoints.rules.copies.previews import MAX_PREVIEWS, PREVIEW_FROM
 from ringgossip.checkpoints.rules.mirror.saves import Saves
 from ringgossip.folders.sharing.attempts import Attempts
-from ringgossip.protocol.previews import MAX_PREVIEWS, PREVIEW_FROM
 
 
 class FolderPreviews:

@@ -1,4 +1,4 @@
-"""Hash files that cannot be published yet, and offer them as previews (`protocol/previews.py`).
+"""Hash files that cannot be published yet, and offer them as previews (`rules/copies/previews.py`).
 
 The store retains what it has prepared, so the publication of an unchanged file does not hash it again.
 """

@@ -2,7 +2,7 @@
 
 Authors of one name are ordered by the stamp, a logical clock; the smaller name wins a tie. One author's
 versions are ordered by their sequence. Names are ordered by the position that their author gave them
-(`protocol/catalog/positions.py`), and then by their numbers.
+(`checkpoints/rules/catalog/positions.py`), and then by their numbers.
 """
 
 import re

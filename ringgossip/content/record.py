@@ -142,7 +142,7 @@ class VersionAttributes(NamedTuple):
 
     Series, such as `step-100` and `step-200`, which a `newest` rule counts:
         series: Identifies that rule: see `series_id`.
-        position: Its position in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
+        position: Its position in the series; 0: `saved_at`. See `checkpoints/rules/catalog/positions.py`.
         newest: With `authors: all`, the rule's N.
         newest_files: For games, the rule's N: each holder keeps that many files of a name that is rotated.
         cutoff, cutoff_count: End the older names of other authors too: see `content/cutoffs.py`.
@@ -472,7 +472,7 @@ class Record:
 
     @property
     def is_preview(self) -> bool:
-        """Whether it is unsigned, and describes a file of an unfinished save (`protocol/previews.py`)."""
+        """Whether it is unsigned, and describes a file of a save that is not finished yet."""
         return self.signature == NO_SIGNATURE
 
     @property

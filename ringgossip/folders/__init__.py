@@ -2,46 +2,52 @@
 
 | a file's way | decides | acts |
 |---|---|---|
-| an event or a poll updates the listing | | `sharing/tree.py`, `sharing/scanner.py` |
-| it is finished | `rules/sharing/settling.py` | `sharing/attempts.py` |
+| an event or a poll starts a scan | | `sharing/watcher.py`, `sharing/scans.py` |
+| the file is finished | `rules/sharing/settling.py` | `sharing/attempts.py` |
 | it waits for the earlier files of its share | `rules/sharing/saves.py` | `sharing/backlog.py` |
+| a pointer (`after:`) gets its target | `rules/sharing/targets.py` | |
 | it stays here if it has a token | `storage/files/secret_scopes.py` | `publishing/secret_check.py` |
-| it is hashed and signed, with its save | `rules/save_manifests.py` | `publishing/publisher.py` |
-| a reader chooses the version for a path | `rules/delivery/planner.py` | `delivery/orders.py` |
-| it waits for the rest of its save | `rules/delivery/saves.py`, `rules/delivery/order.py` | |
-| it is put into the folder | | `writing/delivery.py` |
+| it is hashed and signed, with its sidecars | | `publishing/publisher.py`, `sharing/sidecars.py` |
+| a reader chooses the version for a path | `rules/delivery/planner.py` | `delivery/destination.py` |
+| it waits for its sidecars or target | `rules/delivery/sidecars.py`, `rules/delivery/pointers.py` | |
+| it is put into the folder | `delivery/orders.py` | `writing/delivery.py` |
+| `run:` starts the user's command | | `delivery/commands.py` |
 
-The tasks that run these steps also use the parts of `checkpoints/` and `games/`, so they are above all
-three: `node/sharing/watcher.py` and `node/delivery/destination.py`.
+`checkpoints/` and `games/` add their rules through `sharing/interfaces.py`, `publishing/save_checks.py`,
+`rules/delivery/parts.py` and `delivery/interfaces.py`.
 """
 
 # The modules that `runtime/` and the other capabilities may import.
 INTERFACE = (
+    "delivery.destination",
     "delivery.orders",
     "publishing.publisher",
+    "publishing.save_checks",
     "publishing.secret_check",
-    "publishing.truncated_models",
-    "rules.delivery.heirs",
+    "rules.delivery.folder",
+    "rules.delivery.parts",
     "rules.delivery.planner",
-    "rules.delivery.replaced",
     "rules.sharing.advice",
     "rules.sharing.early",
     "rules.sharing.records",
     "rules.sharing.saves",
+    "rules.sharing.scanned_folder",
     "rules.sharing.settling",
-    "rules.tombstones",
+    "rules.statement",
     "sharing.attempts",
+    "sharing.backlog",
     "sharing.folder_events",
     "sharing.interfaces",
     "sharing.listing",
-    "sharing.open_handles",
+    "sharing.names",
     "sharing.renamed",
     "sharing.scanning",
+    "sharing.scans",
     "sharing.selection",
     "sharing.skipped",
-    "sharing.stray_wals",
+    "sharing.watcher",
     "writing.contents",
-    "writing.equal_files",
     "writing.folder",
     "writing.order",
+    "writing.swapping",
 )

@@ -14,6 +14,7 @@ import trio
 
 from ringgossip._base.disks import threshold
 from ringgossip._base.passes import rest_after
+from ringgossip._base.polling import next_tick
 from ringgossip._base.signature import Signature
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import Record
@@ -24,7 +25,6 @@ from ringgossip.games.collecting.extracting_lines import write_line_extract
 from ringgossip.games.collecting.faults import describe, is_transient
 from ringgossip.protocol.interfaces.games import ExtractJob
 from ringgossip.runtime.engine import Engine
-from ringgossip.runtime.polling import next_tick
 from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import free_bytes, only
 from ringgossip.storage.layout import MIN_FREE_BYTES

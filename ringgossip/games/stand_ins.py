@@ -12,11 +12,11 @@ from typing import Final
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.polling import next_tick
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.publishing.publisher import Publication, Publisher
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.runtime.engine import Engine
-from ringgossip.runtime.polling import next_tick
 from ringgossip.storage.files.sqlite_files import is_database_file
 
 _INTERVAL: Final = 5.0

@@ -20,7 +20,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import allows_kind
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.protocol.core import FolderMessage
 from ringgossip.protocol.membership.node_metadata import kinds_of
 from ringgossip.runtime.engine import Engine

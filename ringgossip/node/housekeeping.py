@@ -25,6 +25,7 @@ import trio
 
 from ringgossip._base.disk_use import DiskUse
 from ringgossip._base.paths import is_file
+from ringgossip._base.polling import next_tick
 from ringgossip._base.scheduling import release_free_memory
 from ringgossip._base.text import names_text, quoted
 from ringgossip.content.batches import is_batch
@@ -34,13 +35,12 @@ from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.events import CertificateExpires, StorageTrouble
 from ringgossip.games.stand_ins import has_stand_in
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.live.updates.changed_replicas import ReplicaFate
 from ringgossip.node.monitoring.membership_problems import TOKEN_WARNING
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Emit
 from ringgossip.runtime.engine import Engine
-from ringgossip.runtime.polling import next_tick
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.incoming.changed_replicas import ReplicaFate
 
 SCRUB_INTERVAL = 2.0
 SOURCES_INTERVAL = 4.0

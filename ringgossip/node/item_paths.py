@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from ringgossip._base.batch_text import is_batch_key, reword_batches
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.deliveries import Deliveries
+from ringgossip.node.shares import Shares
 from ringgossip.runtime.engine import Engine
 
 

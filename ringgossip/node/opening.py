@@ -19,6 +19,7 @@ from ringgossip._base.descriptors import raise_descriptor_limit
 from ringgossip._base.log import log
 from ringgossip._base.volumes import Volume
 from ringgossip.capabilities import CAPABILITIES
+from ringgossip.checkpoints.publishing import SAVE_CHECKS
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.named_kinds import check_kinds
 from ringgossip.content.record import Record
@@ -33,21 +34,21 @@ from ringgossip.games.stand_ins import StandIns
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
+from ringgossip.live.updates.retrying import retry_when_closed
 from ringgossip.net.ports import Ports, open_ports, open_tcp
 from ringgossip.net.thread_pools import Executor, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
-from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.deliveries import Deliveries
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.monitoring.disk_forecast import sample_disk
 from ringgossip.node.monitoring.volume_sizes import unknown_sizes
 from ringgossip.node.packing import HistoryPacker, end_loans
 from ringgossip.node.peer import Peer
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
-from ringgossip.node.waiting_updates import retry_when_closed
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Emit
 from ringgossip.protocol.flag_rows import is_of_other_authority
@@ -187,7 +188,7 @@ async def _opened(
                 open_ledger=lambda folder: GameLedger(folder, store.path_of, store.manifest_of),
             )
             engine.on_compare_games = Comparisons(engine).compare
-            publisher = Publisher(engine)
+            publisher = Publisher(engine, SAVE_CHECKS)
             deliveries = Deliveries(engine, publisher)
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
             await trio.to_thread.run_sync(shares.dropped.load)

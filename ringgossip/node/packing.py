@@ -8,10 +8,10 @@ import trio
 
 from ringgossip._base.disks import threshold
 from ringgossip._base.passes import SMALL_BYTES, rest_after
+from ringgossip._base.polling import next_tick
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.folders.rules.delivery.links import may_link
 from ringgossip.runtime.engine import Engine
-from ringgossip.runtime.polling import next_tick
 
 _INTERVAL: Final = 2.0
 

@@ -18,9 +18,9 @@ from ringgossip.identity import Address
 from ringgossip.identity.renewals import Renewals
 from ringgossip.identity.tokens import Orders
 from ringgossip.node.contents import Contents
-from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.deliveries import Deliveries
 from ringgossip.node.monitoring.status import Monitor
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.node.stopping import Stopping
 from ringgossip.node.verbs.items import ItemVerbs
 from ringgossip.node.verbs.listing import ListingVerbs

@@ -12,9 +12,9 @@ import trio
 from ringgossip._base.batch_text import explain_advice
 from ringgossip._base.text import names_text, seconds_text
 from ringgossip.content.record import ArtifactKey
+from ringgossip.folders.sharing.watcher import SharedFolder
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.shares import Shares
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.node.shares import Shares
 from ringgossip.problems import Problem, problem
 from ringgossip.runtime.engine import Engine
 

@@ -11,10 +11,10 @@ from functools import partial
 
 import trio
 
+from ringgossip._base.polling import Poll
 from ringgossip.identity import Address
 from ringgossip.net.sockets import KEPT, is_literal
 from ringgossip.net.thread_pools import Workers
-from ringgossip.runtime.polling import Poll
 
 _INTERVAL = 5.0  # seconds between lookups while this node is alone; otherwise `KEPT`
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import ringgossip
 from ringgossip._base.text import names_text
+from ringgossip.bucket.rules.key_holders import WRITES, ability
 from ringgossip.config import PeerConfig
 from ringgossip.config.model import keys_of
 from ringgossip.config.named_kinds import kinds_by_key
@@ -29,7 +30,6 @@ from ringgossip.protocol.membership.node_metadata import (
     make_meta,
     our_abilities,
 )
-from ringgossip.protocol.replicas.holdings.key_holders import WRITES, ability
 
 _MAX_HOST_LENGTH = 64  # Linux's limit; node metadata has a size limit too
 

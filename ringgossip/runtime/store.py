@@ -36,7 +36,9 @@ from ringgossip.live.snapshots.helper import SnapshotHelper, is_large
 from ringgossip.live.snapshots.overlays import Overlays
 from ringgossip.live.snapshots.samples import Sample
 from ringgossip.live.snapshots.snapshot_store import CHANGES_FROM, LiveDatabases
-from ringgossip.live.sources import live_sources
+from ringgossip.live.sources import live_sources, live_updates
+from ringgossip.live.updates.changed_replicas import ChangedReplicas
+from ringgossip.live.updates.in_place import InPlace
 from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import BudgetUsed, Restored
 from ringgossip.storage.files.disk import (
@@ -61,7 +63,6 @@ from ringgossip.storage.holdings.table import is_database, may_have_weights
 from ringgossip.storage.holdings.undisclosed import UndisclosedCopies
 from ringgossip.storage.holdings.version_links import link_version
 from ringgossip.storage.holdings.weight_deltas import WeightDeltas
-from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
 from ringgossip.storage.incoming.naming import point_symlink
@@ -72,8 +73,6 @@ from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.archive import StoredArchive
 from ringgossip.storage.index.connection import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.index.copy_rows import CopyRows
-from ringgossip.storage.index.lost_files import LostFiles
-from ringgossip.storage.index.unsent_rows import UnsentRows
 from ringgossip.storage.layout import MIN_FREE_BYTES, Layout, Space
 from ringgossip.storage.published.moving import move_source, release_sources
 from ringgossip.storage.published.prepared import Prepared, ProgressCallback
@@ -117,7 +116,7 @@ class Store:
     ) -> None:
         self._layout = layout
         self._lock = lock
-        self._index = index
+        self.index = index  # `games/` has tables of its own there.
         self.snapshots = helper
         volume = (probe(layout.partial) or VolumeCapabilities()) if is_on_volume(layout.partial) else None
         hides_backups = volume is not None and volume.has_leases and not shared
@@ -130,8 +129,6 @@ class Store:
             on_lost=on_lost,
         )
         self.copy_rows = CopyRows(index)
-        self.lost_files = LostFiles(index)
-        self.unsent_rows = UnsentRows(index)
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes=threshold(min_free_bytes))
         self.on_quota_exceeded: Callable[[], None] = _ignore
@@ -166,11 +163,13 @@ class Store:
         )
         # Returns the user's files that may have a version's content. The deliveries set it.
         self.users_files: Callable[[Record], Iterable[str]] = lambda record: ()
+        self._updates = InPlace(holdings=self._holdings, is_private=not shared)
         self._receiving = Receiving(
             holdings=self._holdings,
             space=self._space,
             spares=self._spares,
             reserve=reserve,
+            live=live_updates(self._holdings, self._space, self._updates),
             on_problem=on_problem,
             on_tidy=self._tidy,
             in_place=not shared,
@@ -221,7 +220,7 @@ class Store:
         self.copy_local = self._receiving.copy
         self.still_needed = self._receiving.still_needed
         self.verify_and_write = self._receiving.write
-        self.take_closed = self._receiving.updates.take_closed
+        self.take_closed = self._updates.take_closed
         self.abandon = self._receiving.abandon
         self.take_over_preview = self._receiving.take_over_preview
         self.release_reserve_if_short = reserve.release_if_short
@@ -329,14 +328,14 @@ class Store:
 
     def next_boot(self, wall_seconds: int) -> int:
         """Return a boot number higher than any earlier one; it is persisted unless the disk is full."""
-        self._boot, self._boot_written = max(self._index.ask(tables.last_boot) + 1, wall_seconds), False
+        self._boot, self._boot_written = max(self.index.ask(tables.last_boot) + 1, wall_seconds), False
         # The wall clock suffices for now; `why_unwritable` retries the write.
         with contextlib.suppress(NoRoom):
             self._write_boot()
         return self._boot
 
     def _write_boot(self) -> None:
-        self._index.ask(lambda database: tables.put_boot(database, self._boot))
+        self.index.ask(lambda database: tables.put_boot(database, self._boot))
         self._boot_written = True
 
     # --- records ----------------------------------------------------------------------------
@@ -362,7 +361,7 @@ class Store:
                 self._deltas.published(record)
                 self.packing.published(record)
             return path
-        self._index.ask(lambda database: tables.put_record(database, record))
+        self.index.ask(lambda database: tables.put_record(database, record))
         return None
 
     def persist_batch(self, records: Iterable[Record], certificates: Iterable[bytes] = ()) -> None:
@@ -375,15 +374,15 @@ class Store:
             for record in batch:
                 tables.put_record(database, record)
 
-        self._index.ask(work)
+        self.index.ask(work)
 
     def remember(self, key: ArtifactKey, flag: str, sequence: int) -> None:
         """Persist a user's decision about an artifact as a flag; sequence 0 clears the flag."""
-        self._index.ask(lambda database: tables.put_flag(database, key, flag, sequence))
+        self.index.ask(lambda database: tables.put_flag(database, key, flag, sequence))
 
     def persist_spent(self, spent: BudgetUsed) -> None:
         """Persist how much of the byte budgets has been used."""
-        self._index.ask(lambda database: tables.put_spent(database, spent))
+        self.index.ask(lambda database: tables.put_spent(database, spent))
 
     # --- publishing ---------------------------------------------------------------------------
 
@@ -421,7 +420,7 @@ class Store:
         If the program's saves overwrite that file in place, the store takes the copy over.
         """
         if move_source(self._holdings, self._sources, record, copy, path, signature) and is_overwritten:
-            self._index.ask(lambda _: None)  # After a crash, the index must not name the copy's old path.
+            self.index.ask(lambda _: None)  # After a crash, the index must not name the copy's old path.
             self._publishing.private_copies.keep_from_commit(record, copy)
 
     def rescue(self, record: Record) -> None:
@@ -453,19 +452,19 @@ class Store:
 
     def may_have_sent_secrets(self) -> bool:
         """Return whether some of our versions were published without the check for secrets."""
-        return self._index.ask(tables.may_have_sent_secrets)
+        return self.index.ask(tables.may_have_sent_secrets)
 
     def note_secrets_checked(self) -> None:
         """Durably end `may_have_sent_secrets`."""
-        self._index.ask(tables.note_secrets_checked)
+        self.index.ask(tables.note_secrets_checked)
 
     def source_of(self, kind: str, name: str) -> str | None:
         """Return the absolute path from which we last published this name."""
-        return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)
+        return self.index.read(partial(tables.publication, kind=kind, name=name), stale=True)
 
     def sample_of(self, record: Record) -> Sample:
         """Return the sample of the database that we last published under a name; else an empty one."""
-        return Sample.unpack(self._index.read(partial(tables.sample, record=record)) or b"")
+        return Sample.unpack(self.index.read(partial(tables.sample, record=record)) or b"")
 
     def source_inode(self, record: Record) -> int | None:
         """Return the inode of the file from which our newest version of games was read, if that is known."""
@@ -473,20 +472,20 @@ class Store:
             if not record.is_jsonl:
                 return self.sample_of(record).inode
             path = self.source_of(record.kind, record.name) or ""
-            row = self._index.read(partial(tables.source, kind=record.kind, path=path))
+            row = self.index.read(partial(tables.source, kind=record.kind, path=path))
             if row is not None and row.root == record.root:
                 return Signature.unpack(row.signature).inode % 2**64
         return None
 
     def names_of(self, kind: str, path: Path) -> list[str]:
         """Return our names that were last published from this absolute path."""
-        return self._index.ask(partial(tables.publications_from, kind=kind, path=str(path)))
+        return self.index.ask(partial(tables.publications_from, kind=kind, path=str(path)))
 
     # --- serving --------------------------------------------------------------------------------
 
     def published_sources(self, kind: str, folder: Path) -> dict[str, PublishedFile]:
         """Return the files below `folder` that are published under their relative path; not databases."""
-        return self._index.ask(partial(tables.published_sources, kind=kind, folder=str(folder)))
+        return self.index.ask(partial(tables.published_sources, kind=kind, folder=str(folder)))
 
     def sync_prepared(self, batch: Iterable[Prepared]) -> None:
         """Sync the snapshots that were prepared with `Reading.in_batch`. Raises `StoreError`."""
@@ -496,7 +495,7 @@ class Store:
         self, kind: str, folder: Path, found: Mapping[str, Signature]
     ) -> dict[str, PublishedFile]:
         """Return those of the `found` files of games that are as they were when they were last read."""
-        return self._index.ask(partial(tables.unchanged_games, kind=kind, folder=str(folder), found=found))
+        return self.index.ask(partial(tables.unchanged_games, kind=kind, folder=str(folder), found=found))
 
     def has_small_snapshot(self, record: Record) -> bool:
         """Return whether a version has a whole snapshot, and its source needs no attention after a start.
@@ -562,7 +561,7 @@ class Store:
         spare = self._spares.find_chunk(self._holdings.table.keys_of(root), index, hash_)
         if spare is not None or related_only:
             return spare
-        found = self._index.read(lambda database: manifests.find_chunks(database, [hash_], b""))
+        found = self.index.read(lambda database: manifests.find_chunks(database, [hash_], b""))
         for root, index in found.get(hash_, ()):
             with contextlib.suppress(StoreError):
                 return self.read_chunk(root, index)
@@ -587,7 +586,7 @@ class Store:
             return [manifests.page_of(database, root, level, index) for level, index in wanted]
 
         found = []
-        for position, page in zip(wanted, self._index.read(work), strict=True):
+        for position, page in zip(wanted, self.index.read(work), strict=True):
             if page is None:
                 raise ChunkMissing(f"page {position} of the manifest is not here")
             found.append(page)
@@ -622,7 +621,7 @@ class Store:
                 hashes.append(hash_)
         if related_only:
             return found
-        return found | self._index.read(lambda database: manifests.find_pages(database, hashes))
+        return found | self.index.read(lambda database: manifests.find_pages(database, hashes))
 
     # --- receiving --------------------------------------------------------------------------------
 
@@ -662,7 +661,7 @@ class Store:
 
     def is_kept_open(self, record: Record) -> bool:
         """Return whether a reader has prevented this artifact's last update in place. Never blocks."""
-        return record.key in self._receiving.updates.kept_open
+        return record.key in self._updates.kept_open
 
     def build_spares(self) -> None:
         """After `finalise`: copy the replicas that were updated in place, where a spare fits."""
@@ -705,7 +704,7 @@ class Store:
 
     def sync_seconds(self) -> float:
         """Return how long a sync of this disk takes now. Never blocks."""
-        return self._index.sync_seconds()
+        return self.index.sync_seconds()
 
     def unsure(self) -> tuple[int, int]:
         """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
@@ -845,7 +844,7 @@ class Store:
 
     def header_of(self, record: Record) -> bytes:
         """Return a database's header as it was published; empty for any other content."""
-        return self._index.read(partial(tables.header, root=record.root), stale=True) or b""
+        return self.index.read(partial(tables.header, root=record.root), stale=True) or b""
 
     def path_of(self, record: Record) -> Path | None:
         """Return the path of this version; None if it is not stored, or stored only as a delta.
@@ -946,7 +945,7 @@ class Store:
             self._holdings.undisclosed.save()
         self.snapshots.close()
         self._holdings.close()
-        self._index.close()
+        self.index.close()
         self._lock.close()
 
     def __enter__(self) -> Store:

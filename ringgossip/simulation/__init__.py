@@ -1,8 +1,12 @@
 """Deterministic cluster simulation: many peers run the production protocol code in virtual time.
 
-`kernel` provides the event loop and seeded randomness, `net` and `disk` model the network and storage, and
-`signer` replaces cryptography with cheap signatures that are still verified. `node` drives one `PeerCore`,
-`faults` injects failures, `checks` verifies the promises, and `world` combines them in one process.
+`kernel.py` provides the event loop and seeded randomness, `net/` and `disk.py` model the network and storage,
+and `signer.py` replaces cryptography with cheap signatures that are still verified. `node.py` drives one
+`PeerCore`, `users/` gives it files and commands, and `world.py` combines them in one process.
+
+`stories/` reads scenarios, `faults/` injects failures, and `explore/` is the random search. `checks/` and
+`oracle/` verify the promises; the oracle imports nothing from `protocol/`. `report/` renders HTML, and
+`truth/` repeats published experiments.
 
 To use it in your own tests (the README in simulations/ has an example):
 

@@ -626,7 +626,7 @@ ReportedProblem = tuple[
     Annotated[str, Text(PROBLEM_BYTES[4])],
 ]
 
-# A delivery folder's checkpoint, with the fields of `Reader` in `protocol/status/run.py`.
+# A delivery folder's checkpoint, with the fields of `Reader` in `checkpoints/rules/catalog/run.py`.
 MAX_READERS = 8
 HISTORY_POINTS = 60
 FOLDER_BYTES = 300

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from ringgossip.node.delivery.destination import Destination
+from ringgossip.folders.delivery.destination import Destination
 from tests.helpers.mirrors.committing import PLAYER, shown, write
 from tests.helpers.virtual.scenarios import MODELS, on
 

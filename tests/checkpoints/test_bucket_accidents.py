@@ -242,7 +242,7 @@ async def test_restored_model_waits_for_its_own_checksum(start: Start, a) -> Non
     newest = min(nas.glob(f"records/{hash_of('best')}/*"))
     for lost in (newest, *a.work.glob("models/best*")):
         lost.unlink()
-    with patch("ringgossip.node.delivery.destination._OLDER_SECONDS", 20.0):  # a slow search
+    with patch("ringgossip.folders.delivery.destination._OLDER_SECONDS", 20.0):  # a slow search
         await start(a)
         await a.peer.wait_for_all("models")
     assert (a.work / "models/best.sha256").read_text() == "1"

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from ringgossip.checkpoints.rules.checkpoint_folders import Completion
 from ringgossip.config import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
-from ringgossip.folders.rules.sharing.checkpoint_folders import Completion
 from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.folders.sharing.whole_folders import FoundFolders

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from ringgossip.checkpoints.commits import folder as commits_folder
+from ringgossip.checkpoints.rules.delivery.saves import SaveDeliveries
 from ringgossip.errors import ArtifactRefused, StoreError, TimedOut, UsageError
-from ringgossip.folders.rules.delivery.saves import SaveDeliveries
 from ringgossip.folders.writing import delivery
 from ringgossip.storage.published.private_copies import PrivateCopies
 from tests.helpers.mirrors.committing import PLAYER, SHARE, TRAINER, commit, delete, pair, shown, write

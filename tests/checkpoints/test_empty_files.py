@@ -4,7 +4,8 @@ from contextlib import nullcontext
 
 import pytest
 
-from ringgossip.folders.publishing.truncated_models import Expectation, TruncatedSave, check_save
+from ringgossip.checkpoints.truncated_models import TruncatedSave, check_save
+from ringgossip.folders.publishing.save_checks import Expectation
 from tests.helpers.artifacts import Origin, manifest_of
 
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from ringgossip.folders.rules.delivery import saves as delivering_saves
+from ringgossip.checkpoints.rules.delivery import saves as delivering_saves
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from tests.helpers.mirrors.companion_files import LARGE, SLOW, always, write

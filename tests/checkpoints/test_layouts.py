@@ -363,7 +363,7 @@ def test_pointer_waits_until_a_scored_folder_shows_whether_it_matches(tmp_path, 
 
 @on_peers()
 async def test_large_mirror_examines_only_what_changes(run: Run) -> None:
-    with patch("ringgossip.node.sharing.watcher.MANY_FILES", 20):
+    with patch("ringgossip.folders.sharing.watcher.MANY_FILES", 20):
         await run.save(*(f"old/{number}.txt" for number in range(30)), *full("checkpoint-1"))
     with patch.object(Findings, "examine", autospec=True, side_effect=Findings.examine) as examine:
         await run.save(*full("checkpoint-2"), "latest", delete="checkpoint-1")

@@ -8,7 +8,7 @@ from uuid import UUID
 import pytest
 import trio
 
-from ringgossip.node.sharing.names import _missing_and_free
+from ringgossip.checkpoints.deletions import _missing_and_free
 from tests.helpers.mirrors.mirror_run import REST, Run, on_peers
 from tests.helpers.virtual.quiet import until_quiet
 

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from ringgossip.checkpoints.commits.sending import Sender
+from ringgossip.checkpoints.rules.copies import previews
 from ringgossip.content.record import verify_record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.attempts import Attempts
-from ringgossip.protocol import previews
 from ringgossip.storage.published import files
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.machine import Machine

@@ -10,8 +10,8 @@ import trio
 
 from ringgossip.errors import TimedOut
 from ringgossip.folders.rules.delivery.planner import Planner
+from ringgossip.folders.sharing import names
 from ringgossip.folders.sharing.preexisting_files import created_ns, undated
-from ringgossip.node.sharing import names
 from tests.helpers.mirrors.training import MIRROR, PLAYER, last, train
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.machine import Machine

@@ -9,8 +9,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from ringgossip.folders.rules.delivery.saves import SaveDeliveries
-from ringgossip.folders.rules.delivery.versions import FolderVersions
+from ringgossip.checkpoints.rules.delivery.saves import SaveDeliveries
+from ringgossip.checkpoints.rules.delivery.versions import FolderVersions
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from tests.helpers.mirrors.companion_files import SLOW, read, write
 from tests.helpers.mirrors.mirror_run import REST, Run, files, on_peers

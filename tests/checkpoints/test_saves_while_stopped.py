@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.node.sharing import names
+from ringgossip.folders.sharing import names
 from tests.helpers.mirrors.training import MIRROR, PLAYER, train
 from tests.helpers.virtual.quiet import until_quiet
 from tests.helpers.virtual.scenarios import Start, on, save

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.checkpoints import truncated_models
+from ringgossip.checkpoints.rules.save_manifests import SaveStatements
 from ringgossip.errors import OperationFailed
-from ringgossip.folders.publishing import truncated_models
-from ringgossip.folders.rules.save_manifests import SaveStatements
 from tests.helpers.mirrors import distributed_checkpoints as distributed
 from tests.helpers.mirrors.companion_files import (
     INDEX,

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.folders.sharing import watcher
 from ringgossip.games.leaving import same_games
 from ringgossip.games.leaving.renamed_games import RenamedGames
 from ringgossip.games.rules.successors import Comparison
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing import watcher
 from tests.helpers.peer_configs import config as config
 from tests.helpers.waiting import until_async
 

@@ -15,7 +15,7 @@ from ringgossip.errors import TimedOut
 from ringgossip.games.succession import deciding
 from ringgossip.games.succession.deciding import Decider
 from ringgossip.games.succession.succession import Succession
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.redundancy import backup_copies
 from tests.helpers.old_formats import as_format_2

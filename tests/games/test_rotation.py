@@ -9,9 +9,10 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from ringgossip.folders.delivery.destination import Destination
 from ringgossip.games.leaving.departures import Departures
+from ringgossip.games.leaving.unsent_writes import UnsentWrites
 from ringgossip.games.succession.succession import Succession
-from ringgossip.node.delivery.destination import Destination
 from tests.helpers.virtual.game_folders import PLAIN_PLAYER, files, games, play
 from tests.helpers.virtual.replacing import GAMES, OLD, READER, each_format, finds, lose
 from tests.helpers.virtual.scenarios import on, problems
@@ -204,7 +205,7 @@ async def test_offloaded_file_is_not_sent_again_if_its_successor_is_published_be
 
     path = play(b, "s.db", "old")
     await finds(a, "old")
-    with patch.object(Departures, "_is_published", return_value=False):  # as if it had a last, quick write
+    with patch.object(UnsentWrites, "is_published", return_value=False):  # as if it had a last, quick write
         play(b, "s.db", "last")
         await b.peer.offload("games", path, copies=1)
         [first] = b.peer.artifacts()

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from ringgossip.folders.sharing.stray_wals import HeldWal, StrayWals
+from ringgossip.games.leaving.stray_wals import HeldWal, StrayWals
 
 
 @pytest.mark.linux

@@ -11,6 +11,7 @@ import pytest
 
 from ringgossip.bucket.rules.gaps import Gaps
 from ringgossip.checkpoints.rules.commits import Commits
+from ringgossip.checkpoints.rules.copies.expired_downloads import ExpiredDownloads
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
@@ -24,7 +25,6 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.policy.members import Members
 from ringgossip.protocol.replicas.assignment.wants import Wants
-from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
 from ringgossip.protocol.replicas.history.trash import Trash
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
 from ringgossip.protocol.replicas.holdings.claims import Claim

@@ -4,6 +4,7 @@ from collections.abc import Container, Iterable
 from random import Random
 from typing import Any
 
+from ringgossip.checkpoints.rules.copies.turns import Turns
 from ringgossip.config import Bandwidth
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -66,6 +67,7 @@ class Puller:
         self.demand = LocalDemand(rules=self.rules, flags=PersistedFlags(), versions=versions)
         self.transfer = Transfer(
             settings=DownloadSettings(**settings),
+            turns=Turns,
             me=ME,
             inventory=self.inventory,
             rules=self.rules,

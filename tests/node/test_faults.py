@@ -8,11 +8,11 @@ import trio
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.folders.sharing.watcher import SharedFolder
 from ringgossip.identity import Address
 from ringgossip.net.link import Link
 from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.runtime.faults import Faults
 from tests.helpers.facts import says
 from tests.helpers.peers import CLUSTER, make_cluster

@@ -21,7 +21,7 @@ from ringgossip.identity.certificate import Grant
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, make_token
 from ringgossip.node.joining import Joining
-from ringgossip.node.sharing.shares import flush_all
+from ringgossip.node.shares import flush_all
 from ringgossip.service.host import open_peer
 from tests.helpers.waiting import TIMEOUT, until_async
 
@@ -185,7 +185,7 @@ async def test_shared_files_are_published_again_when_the_previous_token_is_revok
     set_date_ahead: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_cluster(Path("ours"), "ringrift")
-    monkeypatch.setattr("ringgossip.node.sharing.watcher.POLL_INTERVAL", 0.02)
+    monkeypatch.setattr("ringgossip.folders.sharing.watcher.POLL_INTERVAL", 0.02)
     monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
     Path("g").mkdir()
     Path("g/a.jsonl").write_text('{"game_id": "1"}\n')

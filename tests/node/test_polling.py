@@ -3,7 +3,7 @@
 import trio
 import trio.testing
 
-from ringgossip.runtime.polling import Poll
+from ringgossip._base.polling import Poll
 
 
 def test_poll_backs_off_on_shared_ticks_until_it_finds_work() -> None:

@@ -20,6 +20,7 @@ from ringgossip.folders.writing.delivery import Delivery
 from ringgossip.games.collecting import extracting
 from ringgossip.games.rules.deleted_games import hidden_deletions, missed_games
 from ringgossip.live.snapshots.jsonl import GrowingSource, JsonlSource
+from ringgossip.live.updates import in_place
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
@@ -27,7 +28,6 @@ from ringgossip.protocol.replicas.redundancy.drain_coverage import DrainCoverage
 from ringgossip.results import DrainResult
 from ringgossip.runtime.randomness import BufferedRandom
 from ringgossip.simulation.explore.drawing import Data
-from ringgossip.storage.incoming import in_place
 from ringgossip.storage.layout import Space
 from tests.helpers.known_failures import KnownFailure, expected_to_fail
 from tests.helpers.virtual.files import bytes_in, labels_in, labels_in_bucket

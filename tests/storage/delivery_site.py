@@ -15,8 +15,11 @@ from ringgossip.content.sidecars import pack
 from ringgossip.folders.writing import labels
 from ringgossip.folders.writing.folder import DeliveryFolder
 from ringgossip.folders.writing.order import (
+    IntoShare,
     LocalCopy,
     Order,
+    OverUsersFile,
+    WithSave,
 )
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.folders import FolderFiles, list_folder
@@ -61,6 +64,8 @@ class Site:
     def order(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> Order:
         path, kind = str(more.pop("path", "m.pth")), str(more.pop("kind", "models"))
         bundle = None if sidecars is None else self.source("m.sidecars", pack(sidecars))
+        for field, way in (("users_file", OverUsersFile), ("share", IntoShare), ("save", WithSave)):
+            more[field] = way(**{name: more.pop(name) for name in way.__slots__ if name in more})
         return Order(path, self.source("m", data, kind), bundle, **more)
 
     def deliver(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> bool:

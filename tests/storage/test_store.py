@@ -696,6 +696,6 @@ def test_pages_of_another_version_are_found_without_the_index(store, monkeypatch
     receive(store, content(3 * MIB))
     older, newer = manifest_of(content(3 * MIB)), manifest_of(content(3 * MIB, 1))
     receive(store, content(3 * MIB, 1), sequence=2, keep_predecessor=True)
-    monkeypatch.setattr(store._index, "read", lambda work: {})
+    monkeypatch.setattr(store.index, "read", lambda work: {})
     hash_ = older.identity(0, 0)
     assert store.find_pages([(0, 0, hash_)], newer.root) == {hash_: older.page(0, 0)}

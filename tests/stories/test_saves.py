@@ -3,9 +3,9 @@
 import pytest
 import yaml
 
+from ringgossip.checkpoints.rules import save_manifests
 from ringgossip.checkpoints.rules.mirror.holds import Holds
 from ringgossip.errors import ConfigError
-from ringgossip.folders.rules import save_manifests
 from ringgossip.simulation.stories.schema import story_of
 from tests.helpers.lifecycle_stories import Ending, play, short
 

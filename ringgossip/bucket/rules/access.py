@@ -22,9 +22,9 @@ from ringgossip.bucket.rules.jobs import (
     Scan,
     Upload,
 )
+from ringgossip.bucket.rules.key_holders import FAILS, READS, WRITES
 from ringgossip.events import BucketRecovered, BucketTrouble
 from ringgossip.protocol.core import NEVER, Emit, Out, RandomSource, UseBucket
-from ringgossip.protocol.replicas.holdings.key_holders import FAILS, READS, WRITES
 
 _FIRST_RETRY: Final = 2.0
 _LONGEST_RETRY: Final = 300.0

@@ -11,12 +11,12 @@ from collections import deque
 from typing import Final
 
 from ringgossip.bucket.rules.access import Access
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.bucket.rules.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.bucket.rules.jobs import Audit, Failed, FailureSource
 from ringgossip.content.record import Record
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketChanged, Out
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.holdings.required_copies import Holder
 
@@ -32,7 +32,7 @@ class Auditor:
     def __init__(self, context: Context, *, access: Access, discovery: Discovery) -> None:
         self._catalog = context.catalog
         self._placement = context.placement
-        self._contents: Contents = context.placement.bucket
+        self._contents = contents_of(context)
         self._access = access
         self._discovery = discovery
         self._rng = context.rng

@@ -7,10 +7,10 @@ from typing import Final
 
 from ringgossip.bucket.rules.access import Access
 from ringgossip.bucket.rules.jobs import FetchChunks, Upload
+from ringgossip.bucket.rules.key_holders import KeyHolders
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.links.connections import Unsent
-from ringgossip.protocol.replicas.holdings.key_holders import KeyHolders
 from ringgossip.wire.messages import BucketBusy
 
 _LONG: Final = 4.0  # seconds until a job is claimed; less than a newcomer waits before it fetches

@@ -13,6 +13,7 @@ from typing import Final
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.bounded import put_newest
 from ringgossip.bucket.rules.access import Access
+from ringgossip.bucket.rules.contents import Contents
 from ringgossip.bucket.rules.first_read import BATCH, FirstRead
 from ringgossip.bucket.rules.jobs import (
     Announce,
@@ -27,7 +28,7 @@ from ringgossip.content.record import Record, record_signed_bytes, signer_proble
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Out, Send
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents, StoredVersions
+from ringgossip.protocol.replicas.holdings.bucket_holder import StoredVersions
 from ringgossip.protocol.replicas.holdings.replica_map import (
     ENTRIES_PER_MESSAGE,
     LIST_PAUSE,

@@ -18,8 +18,10 @@ from typing import Final, NamedTuple
 from ringgossip._base.backoff import Backoff
 from ringgossip.bucket.rules.access import Access
 from ringgossip.bucket.rules.claims import Claims
+from ringgossip.bucket.rules.contents import Contents
 from ringgossip.bucket.rules.discovery import Discovery
 from ringgossip.bucket.rules.jobs import Failed, FailureSource, FetchChunks, FetchManifest
+from ringgossip.bucket.rules.pending_fetches import PendingFetches
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import bundle_key
@@ -27,9 +29,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
-from ringgossip.protocol.download.pending_fetches import PendingFetches
 from ringgossip.protocol.policy.census import refusal_code
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 from ringgossip.protocol.replicas.redundancy.lost_versions import GRACE

@@ -4,6 +4,7 @@ The bucket should have the current version or the withdrawal, and each older ver
 replaces. These are queries only; `uploads.py` decides who uploads, and when.
 """
 
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.bucket.rules.held_saves import HeldSaves
 from ringgossip.bucket.rules.successors import Presence, Successors
 from ringgossip.content.batches import states_items
@@ -24,7 +25,7 @@ class Gaps:
         self._rules = context.rules
         self._versions = context.versions
         self._placement = context.placement
-        self._contents = context.placement.bucket
+        self._contents = contents_of(context)
         self._successors = successors
         self._saves = saves
         self._inventory = context.inventory

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.content.record import Record
 from ringgossip.protocol.context import Context
 
@@ -36,7 +37,7 @@ class HeldSaves:
         self._catalog = context.catalog
         self._inventory = context.inventory
         self._versions = context.versions
-        self._contents = context.placement.bucket
+        self._contents = contents_of(context)
         self._holds: dict[Hashable, _Hold] = {}
         self._hold_of: dict[bytes, _Hold] = {}  # by key hash
         self._waiting: dict[bytes, Hashable] = {}  # key hash -> the hold for which it waits

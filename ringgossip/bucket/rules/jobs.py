@@ -11,7 +11,7 @@ from ringgossip._base.frozen import frozen
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.protocol.replicas.holdings.bucket_contents import StoredVersions
+from ringgossip.protocol.replicas.holdings.bucket_holder import StoredVersions
 
 UNCOUNTED: Final = 2**31  # the bases of a history whose end a scan has skipped: there may be any number
 

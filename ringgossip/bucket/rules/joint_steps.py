@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from itertools import filterfalse
 from typing import Final
 
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.bucket.rules.held_saves import HeldSaves
 from ringgossip.bucket.rules.successors import Successors
 from ringgossip.content.order import is_mirrored, pattern_of
@@ -45,7 +46,7 @@ class JointSteps:
         self._steps = context.catalog.steps
         self._inventory = context.inventory
         self._versions = context.versions
-        self._contents = context.placement.bucket
+        self._contents = contents_of(context)
         self._holders = self._contents.key_holders
         self._successors = successors
         self._is_due = is_due

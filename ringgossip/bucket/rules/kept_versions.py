@@ -10,13 +10,13 @@ Which versions are kept is read once per database, and again only on a sign that
 from itertools import islice, pairwise
 from typing import Final
 
+from ringgossip.bucket.rules.contents import Contents
 from ringgossip.bucket.rules.discovery import Discovery
 from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketRead, Out
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Records

@@ -10,10 +10,12 @@ from ringgossip.bucket.rules import jobs
 from ringgossip.bucket.rules.access import Access, is_probe
 from ringgossip.bucket.rules.audit import Auditor
 from ringgossip.bucket.rules.claims import Claims
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.bucket.rules.discovery import Discovery
 from ringgossip.bucket.rules.fetches import Fetches
 from ringgossip.bucket.rules.first_read import FirstRead
 from ringgossip.bucket.rules.kept_versions import KeptVersions
+from ringgossip.bucket.rules.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.bucket.rules.uploads import Uploads
 from ringgossip.bucket.rules.verification import Verification
 from ringgossip.content.archive import ArchiveSummary
@@ -21,10 +23,7 @@ from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketNeeded, BucketProgressed, Out, Send
-from ringgossip.protocol.download.pending_fetches import PendingFetches
 from ringgossip.protocol.interfaces.bucket import BucketView
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
-from ringgossip.protocol.replicas.holdings.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, key_hash_of
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
@@ -39,7 +38,6 @@ class BucketMachine:
     def __init__(
         self,
         context: Context,
-        pending: PendingFetches,
         older_versions: OlderVersionLookup,
         older_version_repair: OlderVersionRepair,
         *,
@@ -49,14 +47,14 @@ class BucketMachine:
     ) -> None:
         """The parts describe the callbacks."""
         self._settings = settings = context.settings.rules.bucket  # None if this node has no bucket
-        self._pending = pending
         self._name = context.signer.certificate.name
         self._catalog = context.catalog
         self._membership = context.membership
         self._rules = context.rules
         self._placement = context.placement
-        self.contents: Contents = context.placement.bucket
+        self.contents = contents_of(context)
         contents = self.contents
+        self._pending = pending = contents.pending
         self._holders = contents.key_holders
         self.access = access = Access(context.rng)
         self._claims = claims = Claims(

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.bucket.rules.discovery import Discovery
 from ringgossip.bucket.rules.jobs import Failed, Head, Prune, Unproven
 from ringgossip.bucket.rules.pruning import MIN_BASES, bases_to_leave, goes_at_expiry
@@ -46,7 +47,7 @@ class PruneQueue:
         """`is_caught_up` returns whether our catalog has been compared with another member's."""
         self._catalog = context.catalog
         self._flags = context.flags
-        self._contents = context.placement.bucket
+        self._contents = contents_of(context)
         self._is_enabled = settings is not None and settings.prune and settings.write
         self._kinds = () if settings is None else settings.stored_kinds
         self._discovery = discovery

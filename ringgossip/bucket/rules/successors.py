@@ -16,6 +16,7 @@ from functools import partial
 from itertools import filterfalse
 from typing import Final
 
+from ringgossip.bucket.rules.contents import Contents
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.markers import is_marker_for_data
 from ringgossip.content.order import is_mirrored, mirror_series, position
@@ -24,7 +25,6 @@ from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.saves import members_of, partners_of
 from ringgossip.content.sidecars import is_bundle, subject_of
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 
 _MIRRORED: Final = ""  # the label of all that mirrors list
 _SLACK: Final = 1000  # changes of the catalog, beyond its size, until the index is dropped

@@ -18,6 +18,7 @@ from typing import Final
 from ringgossip._base.backoff import Backoff
 from ringgossip.bucket.rules.access import Access
 from ringgossip.bucket.rules.claims import Claims
+from ringgossip.bucket.rules.contents import Contents
 from ringgossip.bucket.rules.discovery import Discovery
 from ringgossip.bucket.rules.gaps import Gaps
 from ringgossip.bucket.rules.held_saves import HeldSaves
@@ -38,7 +39,6 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.interfaces.bucket import Delay
 from ringgossip.protocol.lateness import Timeline
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from ringgossip.bucket.rules.access import Access
+from ringgossip.bucket.rules.contents import contents_of
 from ringgossip.bucket.rules.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.bucket.rules.jobs import Failed, FailureSource, Verify
 from ringgossip.bucket.rules.uploads import Uploads
@@ -27,7 +28,7 @@ class Verification:
     def __init__(self, context: Context, *, access: Access, discovery: Discovery, uploads: Uploads) -> None:
         self._me = context.me
         self._unsent = context.unsent
-        self._contents = context.placement.bucket
+        self._contents = contents_of(context)
         self._holders = self._contents.key_holders
         self._access = access
         self._discovery = discovery

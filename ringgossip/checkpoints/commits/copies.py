@@ -21,13 +21,13 @@ from ringgossip._base.descriptors import open_fd
 from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.commits.listing import folder_state
 from ringgossip.checkpoints.rules.commits import FileState
+from ringgossip.checkpoints.rules.copies.previews import MAX_PREVIEWS, PREVIEW_FROM
 from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import open_reading, size_with_wal
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.selection import excluded_inside
 from ringgossip.identity.files import PRIVATE, write_atomic
-from ringgossip.protocol.previews import MAX_PREVIEWS, PREVIEW_FROM
 from ringgossip.runtime.store import Store
 from ringgossip.storage.files.disk import clone, copy_for_sync, set_mtime, sync_folder
 from ringgossip.storage.files.folders import remove_all, scan

@@ -446,7 +446,7 @@ class CommittedFolder:
         missing = (record for record in records if is_missing(str(self.share.folder / record.name)))
         return [record for record in missing if not (others and is_elsewhere(record))]
 
-    # --- for the other verbs: see `node/sharing/shares.py` ----------------------------------------
+    # --- for the other verbs: see `observed_folder.py` -------------------------------------
 
     async def flush(self, deadline: float) -> list[Path]:
         """Wait until all commits are signed, or until `deadline`; return the paths that remain unpublished.

@@ -16,11 +16,11 @@ from typing import Any, Final
 from ringgossip._base.text import names_text, quoted
 from ringgossip.checkpoints.commits.listing import ScanResult
 from ringgossip.checkpoints.rules.commits import WHOLE_FOLDER, Commit, Commits
+from ringgossip.checkpoints.rules.tombstones import is_abandoned, is_protected
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
-from ringgossip.folders.rules.tombstones import is_abandoned, is_protected
 from ringgossip.folders.sharing.selection import selection_of
 from ringgossip.problems import Problem, problem
 from ringgossip.runtime.engine import Engine

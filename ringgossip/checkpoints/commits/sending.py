@@ -28,8 +28,8 @@ from ringgossip.content.record import Record, VersionAttributes
 from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed, RinggossipError, StoreError
 from ringgossip.folders.publishing.publisher import Publication, Publisher
+from ringgossip.folders.publishing.save_checks import Expectation
 from ringgossip.folders.publishing.secret_check import IsSecret
-from ringgossip.folders.publishing.truncated_models import Expectation
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.runtime.engine import Engine

@@ -4,7 +4,9 @@ from collections.abc import Iterator
 from posixpath import dirname
 from typing import Final, NamedTuple
 
+from ringgossip.checkpoints.rules.catalog.recent import Checkpoint, may_be_loaded
 from ringgossip.checkpoints.rules.following import Candidate, Models
+from ringgossip.checkpoints.rules.machines import recent_checkpoints
 from ringgossip.checkpoints.rules.shown import ShownCheckpoints
 from ringgossip.content.counted import MAX_COMPANION_BYTES
 from ringgossip.content.folders import Entry
@@ -26,7 +28,6 @@ from ringgossip.content.series import numbering_of
 from ringgossip.content.shards import INDEXES, index_of
 from ringgossip.folders.rules.delivery.planner import Planner
 from ringgossip.protocol.catalog.delivered import Content, DeliveredPath
-from ringgossip.protocol.status.checkpoints import Checkpoint, may_be_loaded
 
 _MAX_EXTRA_FILES: Final = 256  # beside a model, such as `step.json`. A data set may share its folder.
 
@@ -51,7 +52,7 @@ class FolderModels:
         self._planner = planner
         self._shown = shown
         self._query = planner.query
-        self._index = planner.query.checkpoints
+        self._index = recent_checkpoints(planner.query)
 
     def models(self, kind: str, chosen: str, followed: ArtifactKey | None) -> Models:
         """Return the models that `chosen` names, or all if it is empty.

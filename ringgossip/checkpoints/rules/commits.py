@@ -22,9 +22,9 @@ If a commit is already waiting, a new one is merged into it. So on a slow link e
 arrive, those in between are skipped, and the author keeps copies of at most two.
 
 A commit with the next step of a series *passes* the earlier steps: it neither waits for them nor needs them.
-Readers choose the newest (`protocol/download/turns.py`), and a deleted step ends once a later one is copied.
-Nor does a commit wait for a model that it overwrites, once the download of that has begun. When the disk
-`is_tight`, the steps that were passed lose their private copies, even if an inbox has yet to get them.
+Readers choose the newest (`checkpoints/rules/copies/turns.py`), and a deleted step ends once a later one is
+copied. Nor does a commit wait for a model that it overwrites, once the download of that has begun. When the
+disk `is_tight`, the steps that were passed lose their private copies, even if an inbox has yet to get them.
 """
 
 import math
@@ -37,6 +37,12 @@ from itertools import filterfalse
 from typing import Any, Final, NamedTuple
 
 from ringgossip._base.signature import Signature
+from ringgossip.checkpoints.rules.tombstones import (
+    Replaced,
+    is_owed_to_an_inbox,
+    is_protected,
+    tombstone_attrs,
+)
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.counted import checkpoint_folder
 from ringgossip.content.order import folders_above, pattern_of
@@ -44,7 +50,6 @@ from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED, is_committed
 from ringgossip.content.series import numbering_of, series_of
 from ringgossip.content.steps import Step
-from ringgossip.folders.rules.tombstones import Replaced, is_owed_to_an_inbox, is_protected, tombstone_attrs
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose

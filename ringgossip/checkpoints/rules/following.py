@@ -12,11 +12,11 @@ from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip._base.text import names_text
+from ringgossip.checkpoints.rules.catalog.recent import Checkpoint
 from ringgossip.content.loading import Location, is_training_state, own_words
 from ringgossip.content.pointers import IS_SYMLINK
 from ringgossip.content.record import Record
 from ringgossip.errors import UsageError
-from ringgossip.protocol.status.checkpoints import Checkpoint
 
 # Names such as `net5.pt` are a series once there are this many, as in a mirror's rules for deletions.
 _NAMES_OF_A_SERIES: Final = 3

@@ -3,11 +3,12 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from ringgossip.checkpoints.rules.catalog.recent import Checkpoint, path_of
+from ringgossip.checkpoints.rules.machines import recent_checkpoints
 from ringgossip.content.record import Record
 from ringgossip.content.shards import index_of
 from ringgossip.folders.rules.delivery.planner import Planner
 from ringgossip.protocol.catalog.version_choice import Slot
-from ringgossip.protocol.status.checkpoints import Checkpoint, path_of
 
 
 class Shown(NamedTuple):
@@ -39,7 +40,7 @@ class ShownCheckpoints:
     def __init__(self, planner: Planner) -> None:
         self._planner = planner
         self._query = planner.query
-        self._index = planner.query.checkpoints
+        self._index = recent_checkpoints(planner.query)
         self._last: dict[str, Shown] = {}  # by kind; the index forgets it if the folder is far behind
 
     def standing(self, kind: str) -> Standing:

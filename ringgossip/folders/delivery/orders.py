@@ -12,7 +12,7 @@ from ringgossip.filters import NOTHING_EXCLUDED, fits
 from ringgossip.folders.rules.delivery.planner import PutVersion
 from ringgossip.folders.sharing.selection import Selection
 from ringgossip.folders.writing.folder import DeliveryFolder
-from ringgossip.folders.writing.order import LocalCopy, Order, Unsettled
+from ringgossip.folders.writing.order import IntoShare, LocalCopy, Order, OverUsersFile, Unsettled, WithSave
 from ringgossip.folders.writing.own_saves import keep_in_store
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Files
@@ -175,41 +175,44 @@ class Orders:
                 LocalCopy(record, path, store.listing(record), store.header_of(record), chunks),
                 bundle,
                 excluded=excluded,
-                published_files=self._files_sent(shares, own),
                 link=links,
                 # A program is expected to write to what it shares, and to move what is in its inbox.
                 borrow=None if shares or rule.once else partial(store.loans.lend, record),
-                is_heir=is_heir,
-                run=bool(rule.run),
-                replace=rule.replace and not must_stay,
-                stays=_advice(rule, record) if must_stay and KINDS[record.kind].has_games else "",
-                lines=partial(self.chunks_of, record) if takes_old_copy else None,
-                may_publish=core.query.may_publish(record.kind, record.name),
-                equal_paths=equal_paths,
-                settle=_REPLACE_SECONDS if rule.replace else 0.0,
-                grace=max(settle, default=0.0),
-                published=own,
-                copied=self._original_of_copy(shares, record),
-                keep_in_store=keep_save,
-                supersedes=mirrored and is_safe and not KINDS[record.kind].live,
-                suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
                 once=rule.once,
-                mirrored=mirrored,
-                index=put.swap.index_path,
-                is_of_a_save=len(put.swap.slots) > 1,
+                run=bool(rule.run),
+                is_heir=is_heir,
+                users_file=OverUsersFile(
+                    replace=rule.replace and not must_stay,
+                    lines=partial(self.chunks_of, record) if takes_old_copy else None,
+                    settle=_REPLACE_SECONDS if rule.replace else 0.0,
+                    equal_paths=equal_paths,
+                    stays=_advice(rule, record) if must_stay and KINDS[record.kind].has_games else "",
+                    may_publish=core.query.may_publish(record.kind, record.name),
+                ),
+                share=IntoShare(
+                    mirrored=mirrored,
+                    suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
+                    published=own,
+                    published_files=self._files_sent(shares, own),
+                    grace=max(settle, default=0.0),
+                    copied=self._original_of_copy(shares, record),
+                    supersedes=mirrored and is_safe and not KINDS[record.kind].live,
+                    keep_in_store=keep_save,
+                ),
+                save=WithSave(is_of_a_save=len(put.swap.slots) > 1, index=put.swap.index_path),
             )
 
         return work
 
     def _files_sent(self, shares: list[ShareFolder], own: Record | None) -> Files | None:
-        """Return `Order.published_files`. Blocks."""
+        """Return `IntoShare.published_files`. Blocks."""
         if own is None or not any(share.exclude for share in shares):
             return None
         listing = self._engine.store.listing(own)
         return None if listing is None else listing.entries
 
     def _keeper_of(self, own: Record) -> Callable[[], dict[str, bytes] | None] | None:
-        """Return `Order.keep_in_store` if our version is a save. A file that was only found gets a backup."""
+        """Return `keep_in_store` if our version is a save. A file that was only found gets a backup."""
         if KINDS[own.kind].live or own.is_folder or own.attrs.preexisting:
             return None
         return partial(keep_in_store, self._engine.store, own, self._engine.core.query.sidecars(own)[1])

@@ -33,10 +33,9 @@ from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
 from ringgossip.content.successions import DECISION
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
-from ringgossip.folders.publishing.pointer_texts import with_named_path
+from ringgossip.folders.publishing.save_checks import Expectation, SaveChecks
 from ringgossip.folders.publishing.secret_check import IsSecret, SecretCheck
-from ringgossip.folders.publishing.truncated_models import Expectation, check_save
-from ringgossip.folders.rules.save_manifests import NO_STATEMENT, SaveStatements, Statement
+from ringgossip.folders.rules.statement import NO_STATEMENT, Statement
 from ringgossip.folders.sharing.selection import excluded_inside, is_one_version, shared_names
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS
@@ -122,8 +121,9 @@ Outcome = tuple[Published, Prepared] | Exception
 class Publisher:
     """Publishes this node's artifacts. Publications of the same name run one at a time, in FIFO order."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, saves: SaveChecks) -> None:
         self._engine = engine
+        self._saves = saves
         # The queue of publications for each (kind, name). Each sets its event when it finishes.
         self._turns: dict[tuple[str, str], list[trio.Event]] = {}
         self._last_save_at = -math.inf
@@ -362,7 +362,7 @@ class Publisher:
         self._secrets.after_reading(prepared, what.source, known.root if known and is_listed else None)
         for share in self._engine.config.share:
             if share.mirrors_models and share.kind == kind and what.source == share.folder / name:
-                prepared = with_named_path(prepared, share.folder, readable, known)
+                prepared = self._saves.with_named_path(prepared, share.folder, readable, known)
         if known is not None and not known.withdrawn and is_declared_whole(known):
             prepared = replace(prepared, metadata={WHOLE_STEP: True, **prepared.metadata})
         return prepared
@@ -391,7 +391,7 @@ class Publisher:
             return prepare()
         source = Path(what.reading.moved_to or what.source)
         try:
-            parts, file_names = check_save(source, what.expected, what.reading.excluded)
+            parts, file_names = self._saves.check_save(source, what.expected, what.reading.excluded)
         except TruncatedSave:
             if known is None or not what.expected.may_be_overridden:
                 raise
@@ -433,7 +433,7 @@ class Publisher:
         is_lone_index = first.inside is not None and len(batch) == 1 and first.name.endswith(INDEXES)
         if first.earlier is None and not is_lone_index:
             return {}
-        statements = SaveStatements(self._engine.core, first.kind)
+        statements = self._saves.statements(self._engine.core, first.kind)
         from_before = (file for what, file in zip(batch, files) if what.preexisting)
         may_be_older = {
             file.name for file in from_before if statements.may_be_older(file.name, file.modified_ns)

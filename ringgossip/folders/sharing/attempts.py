@@ -31,18 +31,17 @@ from ringgossip.errors import (
 )
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.folders.publishing.publisher import OnlyACopy, Outcome, PathTaken, Postponed, Publication
+from ringgossip.folders.publishing.save_checks import Expectation
 from ringgossip.folders.publishing.secret_check import IsSecret
-from ringgossip.folders.publishing.truncated_models import Expectation
-from ringgossip.folders.rules.sharing.pacing import SnapshotPacer
 from ringgossip.folders.rules.sharing.records import ShareRecords
 from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.folders.rules.sharing.targets import assign_target
-from ringgossip.folders.sharing.interfaces import CopyFinder, DeliveredFiles
+from ringgossip.folders.sharing.interfaces import CopyFinder, DeliveredFiles, HeldFile
 from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.folders.sharing.sidecars import Sidecars
-from ringgossip.folders.sharing.stray_wals import StrayWals
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
+from ringgossip.live.rules.pacing import SnapshotPacer
 from ringgossip.live.snapshots.helper import PassVoided
 from ringgossip.net.thread_pools import Workers
 from ringgossip.storage.published.reading import (
@@ -82,7 +81,7 @@ class Attempts:
     copies: CopyFinder | None = None  # with `dedupe`
     shared_paths: Callable[[int | None], Iterable[str]] = AS_IT_IS.shared_paths  # see `Reading`
     held_inodes: dict[str, int] = field(default_factory=dict)  # by name: see `followed_files.py`
-    stray_wals: StrayWals = field(default_factory=StrayWals)
+    stray_wals: Callable[[], Mapping[str, HeldFile]] = dict  # by name: those that a rename has left behind
 
     async def publish(
         self,
@@ -113,7 +112,7 @@ class Attempts:
         scanned = {name: self.settling.seen[name] for name in files}
         states = {} if self.copies is None else await self.copies.states(scanned, self.workers)
         for name, state in states.items():
-            is_whole = name not in self.stray_wals.by_name
+            is_whole = name not in self.stray_wals()
             if self.copies is not None and is_whole and (root := self.copies.unchanged_root(name, state)):
                 self._note(name, files.pop(name), OnlyACopy(root), started)
         for name in files.keys() & self.settling.departing:
@@ -122,7 +121,7 @@ class Attempts:
         if not files:
             return
         links = {name for name, path in real.items() if path != self.scanner.top / name}
-        wals = self.stray_wals.by_name  # This reference keeps them reachable until they are read.
+        wals = self.stray_wals()  # This reference keeps them reachable until they are read.
         for name in files.keys() & wals.keys():
             seen = self.settling.seen[name]
             seen.reading = seen.reading._replace(stray_wal=str(wals[name].path))

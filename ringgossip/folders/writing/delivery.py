@@ -89,7 +89,7 @@ class Delivery:
             found = self._take_from_user(found.users)
         self._sidecars.read()
         changed = yield from self._bring_up_to_date(found)
-        if self._order.mirrored:
+        if self._order.share.mirrored:
             self._ownership.witness(self._path)
         sidecars_changed = yield from self._sidecars.place()
         return changed or sidecars_changed
@@ -166,7 +166,9 @@ class Delivery:
         if self._order.once:
             is_news = self._consumed.note_taken(self._path)
         else:
-            is_news = self._consumed.note_deleted(self._path, self._order.mirrored) != self._before.is_away
+            is_news = (
+                self._consumed.note_deleted(self._path, self._order.share.mirrored) != self._before.is_away
+            )
         if is_news:
             raise Unsettled(RACED)
 
@@ -204,7 +206,7 @@ class Delivery:
         `best.pth` follows its target, but a plain `best.pth.sha256` does not, and a loader would reject the
         new model for it. On the version's author, such a file is the original.
         """
-        published = self._order.published
+        published = self._order.share.published
         if published is not None and published.key == self._record.key:
             return True
         self._sidecars.read()
@@ -220,16 +222,19 @@ class Delivery:
             return  # No delivery here can change it.
         if self._before.signature == users and not Path(target).exists():
             return  # We have kept it, and its target was a link to a replica that is gone.
-        if self._order.replace and self._ownership.rest_seconds(self._path, users) < _LINK_SECONDS:
+        if self._order.users_file.replace and self._ownership.rest_seconds(self._path, users) < _LINK_SECONDS:
             raise Unsettled("it is a symlink, whose target may be about to change")
-        if target in self._order.equal_paths:
+        if target in self._order.users_file.equal_paths:
             raise Blocked(f"it is a symlink to {target}, which has to be delivered first")
 
     def _is_old_copy(self, users: Signature) -> bool:
         """Return whether the user's file is only the beginning of these JSON Lines, and has come to rest."""
-        if self._order.lines is None or self._ownership.rest_seconds(self._path, users) < OLD_COPY_SECONDS:
+        if (
+            self._order.users_file.lines is None
+            or self._ownership.rest_seconds(self._path, users) < OLD_COPY_SECONDS
+        ):
             return False
-        lines = self._order.lines()
+        lines = self._order.users_file.lines()
         return lines is not None and is_old_copy(self._folder / self._path, lines)
 
     def _why_newer(self) -> str:
@@ -237,7 +242,7 @@ class Delivery:
         file = self._folder / self._path
         if not would_go_back(file, self._record):
             return ""
-        why = going_back_text(file, self._record, may_publish=self._order.may_publish)
+        why = going_back_text(file, self._record, may_publish=self._order.users_file.may_publish)
         # The time of a delivered copy says only when it was touched, modified or restored. But a user's
         # symlink to a delivery has to stay with that model.
         if self._is_link_to_model():
@@ -254,26 +259,26 @@ class Delivery:
         if self._is_left_by_reader(users):
             return PathContent(users, Content.of_bytes(b""))
         if self._is_old_copy(users):
-            if lines := order.lines and order.lines():
+            if lines := order.users_file.lines and order.users_file.lines():
                 remove_earlier_backup(self._folder / self._path, lines)
             return PathContent(users, is_superseded=True)
-        if self._is_link_to_model() and not order.mirrored and self._may_keep_link():
+        if self._is_link_to_model() and not order.share.mirrored and self._may_keep_link():
             self._require_link_is_wrong(users)
         if self._is_copy_of_earlier_model(users):
             return PathContent(users, is_superseded=True)
-        if order.published is not None and order.supersedes:
-            published = Content.of(order.published)._replace(files=order.published_files)
+        if order.share.published is not None and order.share.supersedes:
+            published = Content.of(order.share.published)._replace(files=order.share.published_files)
             has_published = self._ownership.has(self._path, users, published) or self._links_to(published)
             # We have rolled our own save back, and another trainer has saved a later model since.
-            is_from_elsewhere = self._record.origin != order.published.origin
+            is_from_elsewhere = self._record.origin != order.share.published.origin
             is_rejected = is_from_elsewhere and self._ownership.is_rolled_back(
-                self._path, users, order.published
+                self._path, users, order.share.published
             )
             if is_rejected:
                 return PathContent(users, is_superseded=True)
             if has_published and not self._has_other_share():
-                is_saved_again = self._ownership.was_replaced(self._path, order.published)
-                if is_saved_again and self._ownership.rest_seconds(self._path, users) < order.grace:
+                is_saved_again = self._ownership.was_replaced(self._path, order.share.published)
+                if is_saved_again and self._ownership.rest_seconds(self._path, users) < order.share.grace:
                     raise Unsettled("it may be a new save")
                 return PathContent(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new, self._why_newer())
@@ -284,7 +289,7 @@ class Delivery:
 
         It came with a disk image or a snapshot, say. In a shared folder, it may be an original instead.
         """
-        is_shared = self._order.grace or self._order.published is not None
+        is_shared = self._order.share.grace or self._order.share.published is not None
         if is_shared or self._record.kind != "models":
             return False
         is_followed = (self._before.contents or self._before.signature) and not self._order.once
@@ -314,7 +319,7 @@ class Delivery:
             arriving = {entry.path for entry, _ in scan(self._order.source.path.resolve())}
         else:
             arriving = {entry.path for entry in self._listing.entries}
-        ours = self._order.published_files or (entry for entry, _ in scan(folder))
+        ours = self._order.share.published_files or (entry for entry, _ in scan(folder))
         lacking = (entry.path for entry in ours if entry.path not in arriving)
         return any(numbers(path) for path in lacking if not self._order.excluded.has(path))
 
@@ -354,12 +359,12 @@ class Delivery:
     def _without_backup(self, found: PathContent) -> PathContent:
         """Treat the user's file as ours, if it is a published save that the store now holds on its own."""
         order, file = self._order, self._folder / self._path
-        if not (found.users and order.published and order.keep_in_store) or file.is_symlink():
+        if not (found.users and order.share.published and order.share.keep_in_store) or file.is_symlink():
             return found
-        content = Content.of(order.published)
+        content = Content.of(order.share.published)
         if not self._ownership.has(self._path, found.users, content) or has_writer(file):
             return found
-        if (sidecars := order.keep_in_store()) is None:
+        if (sidecars := order.share.keep_in_store()) is None:
             log.warning("%s cannot be copied into the data folder, so it gets a backup", file)
             return found
         self._sidecars.in_store = sidecars
@@ -395,7 +400,7 @@ class Delivery:
             unsynced.append(lane.new.parent)
             intent = intent._replace(placing=lane.new.lstat().st_ino)
         yield from self._batch.rounds.commit(unsynced, self._path, intent, durable=True)
-        if self._order.is_of_a_save:
+        if self._order.save.is_of_a_save:
             failure = self._batch.failure  # All copies are made by now.
             if failure and is_committed(self._record):
                 raise Blocked(f"it waits for {failure}, which is of the same commit")
@@ -407,8 +412,8 @@ class Delivery:
         if outdated:
             self._ownership.require_unchanged(self._path, found)
             self._sidecars.vacate(outdated, found.is_superseded)
-        if self._order.index:
-            self._remover.remove_one(self._order.index)
+        if self._order.save.index:
+            self._remover.remove_one(self._order.save.index)
         # The files of a folder get their names last, because a program may search hidden folders.
         inner = name_files(lane.new, self._listing, self._record.attrs.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games

@@ -138,7 +138,7 @@ class DeliveryFolder:
             record = order.source.record
             before = self.ledger.entries.get(order.path, DeliveredPath(record.key))
             self.ledger.put(order.path, before.after_delivery(record, Content.of(record), _OF_A_FOLDER))
-            if order.mirrored:
+            if order.share.mirrored:
                 self._ownership.witness(order.path)
         except (OSError, OperationFailed) as error:
             return error

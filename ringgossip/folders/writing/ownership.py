@@ -140,7 +140,7 @@ class Ownership:
         """Return whether a lost ledger had this version at `path`: a delivery has its source's mtime."""
         if not self.may_lack_labels or path in self._ledger.entries:
             return False
-        if order.grace or order.once:
+        if order.share.grace or order.once:
             return False  # A shared folder may have the source itself, and an inbox gives its files away.
         file = self._folder / path
         signature = signature_at(file)
@@ -243,29 +243,29 @@ class Ownership:
         was_delivered = entry is not None and (entry.contents or entry.taken)
         why = "was modified after its delivery" if was_delivered else "was not put there by ringgossip"
         seen = self._seen(path, signature)
-        if order.stays and monotonic() >= seen.in_the_way_since + _LIVE_REPORT_SECONDS:
-            raise Blocked(f"{what} {why}; {order.stays}")
-        if order.stays or monotonic() < seen.since + self._settle_seconds(path, signature, order):
+        if order.users_file.stays and monotonic() >= seen.in_the_way_since + _LIVE_REPORT_SECONDS:
+            raise Blocked(f"{what} {why}; {order.users_file.stays}")
+        if order.users_file.stays or monotonic() < seen.since + self._settle_seconds(path, signature, order):
             raise Unsettled(f"{what} {why}")
         if objection:
             raise Blocked(objection)
         if stat.S_ISDIR((self._folder / path).lstat().st_mode) and not order.source.record.is_folder:
             raise Blocked(f"{what} is a folder; move it away")
-        if not order.replace:
+        if not order.users_file.replace:
             raise Blocked(f"{what} {why}; move it away, or set `replace: true`")
         if not is_new:  # A program that modifies whatever it opens would cause backups without end.
             raise Blocked(f"{what} {why}; move it away, or the next version replaces it")
 
     def _settle_seconds(self, path: str, signature: Signature, order: Order) -> float:
         if path != order.path:
-            return order.settle  # A sidecar is not published on its own.
-        known = (version for version in (order.published, order.copied) if version is not None)
+            return order.users_file.settle  # A sidecar is not published on its own.
+        known = (version for version in (order.share.published, order.share.copied) if version is not None)
         still_there = (version for version in known if not self.was_replaced(path, version))
         if any(self.has(path, signature, Content.of(version)) for version in still_there):
-            return order.settle
-        if order.published is not None and self.is_rolled_back(path, signature, order.published):
-            return order.settle  # No scan is going to publish it again.
-        return order.settle + order.grace
+            return order.users_file.settle
+        if order.share.published is not None and self.is_rolled_back(path, signature, order.share.published):
+            return order.users_file.settle  # No scan is going to publish it again.
+        return order.users_file.settle + order.share.grace
 
     def is_rolled_back(self, path: str, signature: Signature, ours: Record) -> bool:
         """Return whether a user's file is the save that our newest version has rolled back."""

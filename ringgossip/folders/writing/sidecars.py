@@ -47,7 +47,9 @@ class Sidecars:
 
         With `replace`, a checksum file that the bundle lacks counts too, as in `outdated`.
         """
-        checksums = [self._order.path + suffix for suffix in CHECKSUMS] if self._order.replace else []
+        checksums = (
+            [self._order.path + suffix for suffix in CHECKSUMS] if self._order.users_file.replace else []
+        )
         return any(map(self._differs, filter(self._is_free, [*self._new, *checksums])))
 
     def _differs(self, path: str) -> bool:
@@ -64,8 +66,12 @@ class Sidecars:
         version has none: a loader would reject that version for them.
         """
         order = self._order
-        checksums = CHECKSUMS if is_users and order.replace and order.source.record.kind == "models" else ()
-        by_suffix = [order.path + suffix for suffix in (*order.suffixes, *checksums)]
+        checksums = (
+            CHECKSUMS
+            if is_users and order.users_file.replace and order.source.record.kind == "models"
+            else ()
+        )
+        by_suffix = [order.path + suffix for suffix in (*order.share.suffixes, *checksums)]
         known = dict.fromkeys([*self._ledger.entries.sidecars(order.path), *self._new, *by_suffix])
         for path in self._new:
             with contextlib.suppress(Blocked):  # `place` reports it.

@@ -11,7 +11,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.folders.sharing.selection import selection_of
-from ringgossip.folders.writing.equal_files import EqualFiles
+from ringgossip.games.dedupe.equal_files import EqualFiles
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.version_choice import Slot
 from ringgossip.runtime.engine import Engine

@@ -111,9 +111,7 @@ class SharedCopies:
             copy, seen = self._copies.known(name), settling.seen.get(name)
             if copy is not None and copy.state == signature.pack() and signature.tick == FINE_TICK:
                 content = Target.of(self._share.kind, name, copy.root.hex())
-                seen = settling.seen.setdefault(name, Seen(signature, now))
-                if seen.signature == signature and not seen.busy:
-                    seen.done, seen.content = signature, content
+                settling.restore_copy(name, signature, content, now)
                 self._local.note_root(self._path(name), copy.root)
             elif seen is not None and seen.done == signature:
                 ours = self._query.record(ArtifactKey(self._share.kind, self.node, name))
@@ -316,9 +314,4 @@ class SharedCopies:
 
     def _judge_again(self, name: str, settling: Settling) -> None:
         self._forget_copy(name)
-        if (seen := settling.seen.get(name)) is not None:
-            seen.done_at = seen.tried_at = -math.inf
-            seen.preexisting |= (
-                not self._has_games
-            )  # No program has saved it, so it must displace nothing newer.
-            settling.try_again(name)
+        settling.judge_again(name, is_preexisting=not self._has_games)  # No program has saved it.

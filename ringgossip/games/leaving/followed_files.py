@@ -24,9 +24,9 @@ from ringgossip.content.names import check_artifact_name
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.folders.sharing.attempts import Attempts
-from ringgossip.folders.sharing.open_handles import Held, has_spare_descriptors, inode_at
 from ringgossip.folders.sharing.selection import selection_of
-from ringgossip.folders.sharing.stray_wals import HeldWal
+from ringgossip.games.leaving.open_handles import Held, has_spare_descriptors, inode_at
+from ringgossip.games.leaving.stray_wals import HeldWal, StrayWals
 
 _MIN_FILES: Final = 64  # The files that changed last are held, however long ago that was.
 _ACTIVE_SECONDS: Final = 3600.0  # Further ones are followed for this long after a change.
@@ -102,6 +102,8 @@ class FollowedFiles:
         self._held: dict[str, None] = {}  # those of them with descriptors, in the same order
         self._findings = Findings()
         self._is_first_scan = True
+        self.stray_wals = StrayWals()
+        attempts.stray_wals = lambda: self.stray_wals.by_name
 
     def take(self) -> Findings:
         """Return the findings of the scans since the last call."""
@@ -142,7 +144,7 @@ class FollowedFiles:
         self.found.update(files)
         for name in gone:
             self.found.pop(name, None)
-        self._attempts.stray_wals.scanned(self._attempts.scanner.top, found)
+        self.stray_wals.scanned(self._attempts.scanner.top, found)
         files.update(found)
         latest = nlargest(_MIN_FILES, changed, key=lambda name: files[name].mtime)
         names = {*active, *latest, *(name for name in changed if name in self.files)}
@@ -187,7 +189,7 @@ class FollowedFiles:
             file.wal = file.wal or self._hold_wal(name, file.inode)  # It may have come after the last scan.
             self._findings.changes.append(Change(name, file, fate, file.state(), file.main.location()))
         elif (wal := self._hold_wal(name, file.inode) or file.wal) is not None:
-            self._attempts.stray_wals.renamed(file.main, wal, file.signature)
+            self.stray_wals.renamed(file.main, wal, file.signature)
         if fate is not Fate.STAYS:
             self._forget(name)
 
@@ -238,7 +240,7 @@ class FollowedFiles:
         if main is None:
             file.blind_spot = "this disk or system cannot follow a file"
         else:
-            file.wal = self._attempts.stray_wals.by_name.get(name) or self._hold_wal(name, inode)
+            file.wal = self.stray_wals.by_name.get(name) or self._hold_wal(name, inode)
             file.blind_spot = "" if has_events else "the peer has too few descriptors to follow so many files"
         if inode_at(path) != inode:
             file.wal = file.wal or known.wal  # It has left just now, perhaps while it was open.
@@ -306,6 +308,6 @@ class FollowedFiles:
 
     def close(self) -> None:
         """Release all files."""
-        self._attempts.stray_wals.close()
+        self.stray_wals.close()
         self.found, self.files, self._held, self._findings = {}, {}, {}, Findings()
         self._is_first_scan = True

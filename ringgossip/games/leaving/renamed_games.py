@@ -28,6 +28,7 @@ from ringgossip.errors import StoreError
 from ringgossip.folders.publishing.publisher import Publisher
 from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.games.leaving.game_files import Inodes, Loss, inodes_in, loss_of
+from ringgossip.games.leaving.lost_files import LostFile, LostFiles
 from ringgossip.games.leaving.old_names import OldNames, Rename
 from ringgossip.games.leaving.same_games import compare, fingerprints
 from ringgossip.games.rules.successors import (
@@ -44,7 +45,6 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.problems import Problem, problem
 from ringgossip.runtime.engine import Engine
 from ringgossip.runtime.tasks import InTurns
-from ringgossip.storage.index.lost_files import LostFile
 
 _POLL_INTERVAL: Final = 0.5
 _POLLED_PER_SECOND: Final = 5000
@@ -75,7 +75,7 @@ class RenamedGames:
         self._kind = kind
         self._engine = engine
         self._query = engine.core.query
-        self._rows = engine.store.lost_files
+        self._rows = LostFiles(engine.store.index)
         self._thread = engine.pools.for_folder()[0]
         self._old_names = OldNames(engine, publisher, self._search)
         self._entries: dict[ShareFolder, Settling] = {}

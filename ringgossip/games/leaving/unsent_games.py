@@ -14,9 +14,9 @@ from typing import Final
 import trio
 
 from ringgossip._base.text import names_text, quoted
+from ringgossip.games.leaving.unsent_rows import UnsentFile, UnsentRows
 from ringgossip.problems import Problem, problem
 from ringgossip.runtime.engine import Engine
-from ringgossip.storage.index.unsent_rows import UnsentFile
 
 _MAX_WARNINGS: Final = 20
 _BEFORE_START: Final = -math.inf
@@ -34,17 +34,17 @@ class UnsentGames:
 
     def __init__(self, engine: Engine) -> None:
         self._pool = engine.pools.index
-        self._rows = engine.store.unsent_rows
+        self.rows = UnsentRows(engine.store.index)
         self._files: dict[_Key, UnsentFile] = {}
         self._added_at: dict[_Key, float] = {}
         self.being_sent: set[_Key] = set()  # They are stored in case of a crash, but are no problem yet.
-        for file in self._rows.unsent():
+        for file in self.rows.unsent():
             self._note(file, _BEFORE_START)
 
     def add(self, file: UnsentFile) -> None:
         """Add a file, or replace what is known of it."""
         self._note(file, trio.current_time())
-        self._store(partial(self._rows.put_unsent, file))
+        self._store(partial(self.rows.put_unsent, file))
 
     def _note(self, file: UnsentFile, now: float) -> None:
         self._files[file.key] = file
@@ -56,7 +56,7 @@ class UnsentGames:
         for file in known:
             del self._files[file.key]
             del self._added_at[file.key]
-        self._store(partial(self._rows.forget_unsent, known))
+        self._store(partial(self.rows.forget_unsent, known))
 
     def _store(self, write: Callable[[], None]) -> None:
         """A disk that fails is reported by the next publication, and the list stays in memory."""
@@ -67,7 +67,7 @@ class UnsentGames:
         paths = {path, Path(await self._pool.call(partial(os.path.realpath, path)))}
         files = [file for file in self._given_up() if any(_is_below(file, top) for top in paths)]
         self.remove(files)
-        await self._pool.call(self._rows.commit)
+        await self._pool.call(self.rows.commit)
         return sorted({os.fsdecode(file.path) for file in files})
 
     def _given_up(self) -> list[UnsentFile]:

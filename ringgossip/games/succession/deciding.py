@@ -13,7 +13,6 @@ from ringgossip.content.order import position
 from ringgossip.content.record import EPOCH, Record, Scalar, without_epoch
 from ringgossip.content.successions import DECISION, decide, digest, file_id
 from ringgossip.folders.publishing.publisher import Publication, Publisher
-from ringgossip.folders.rules.delivery.heirs import Proof, needed_proof
 from ringgossip.games.collecting.remainders import (
     Lacks,
     copy_whole,
@@ -21,6 +20,7 @@ from ringgossip.games.collecting.remainders import (
     write_lines_remainder,
 )
 from ringgossip.games.extracting import OpenVersion, read_verified, watched
+from ringgossip.games.rules.delivery.heirs import Proof, needed_proof
 from ringgossip.games.succession.overlaps import games_in, overlap, reuses_ids
 from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.disk import free_bytes, only

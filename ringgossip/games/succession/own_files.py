@@ -21,10 +21,10 @@ from ringgossip._base.remainder_names import source_name
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, is_written_after
-from ringgossip.folders.rules.delivery.heirs import are_by_token, has_games, is_gone
-from ringgossip.folders.rules.delivery.replaced import Verdict
 from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.folders.sharing.selection import selection_of
+from ringgossip.games.rules.delivery.heirs import are_by_token, has_games, is_gone
+from ringgossip.games.rules.delivery.replaced import Verdict
 from ringgossip.games.succession.overlaps import UNREADABLE, Samples
 from ringgossip.runtime.engine import Engine
 

@@ -18,13 +18,15 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip._base.passes import SMALL_BYTES, rest_after
+from ringgossip._base.polling import next_tick
 from ringgossip._base.remainder_names import source_name
 from ringgossip.content.record import EPOCH, ArtifactKey, Record
 from ringgossip.content.successions import author_of, decision_in, file_id
 from ringgossip.errors import RinggossipError
 from ringgossip.events import ArtifactCompleted, Event
 from ringgossip.folders.publishing.publisher import Publisher
-from ringgossip.folders.rules.delivery.heirs import (
+from ringgossip.games.collecting.faults import describe
+from ringgossip.games.rules.delivery.heirs import (
     files_named,
     follows_loss,
     has_games,
@@ -35,8 +37,7 @@ from ringgossip.folders.rules.delivery.heirs import (
     may_regain,
     needs_decision,
 )
-from ringgossip.folders.rules.delivery.replaced import Verdict
-from ringgossip.games.collecting.faults import describe
+from ringgossip.games.rules.delivery.replaced import Verdict
 from ringgossip.games.succession.deciding import Decider, name_of_decision
 from ringgossip.games.succession.overlaps import UNREADABLE, Samples
 from ringgossip.games.succession.own_files import OwnFiles
@@ -45,7 +46,6 @@ from ringgossip.identity.certificate import allows
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.requests.answers import VersionsRequest
 from ringgossip.runtime.engine import Engine
-from ringgossip.runtime.polling import next_tick
 
 _POLL: Final = 0.25
 _SCAN_INTERVAL: Final = 5.0
@@ -363,7 +363,7 @@ class Succession:
             between = bisect_left(times, heir.attrs.began_at) - first_later
             if await self._is_related(earlier, heir, searches=between < _SEARCHED):
                 related.append(heir)
-        # Twins need no decision (`folders/rules/delivery/twins.py`), until a third file continues both.
+        # Twins need no decision (`games/rules/delivery/twins.py`), until a third file continues both.
         are_twins = all((heir.root, heir.name) == (earlier.root, earlier.name) for heir in related)
         return None if are_twins else related[0]
 

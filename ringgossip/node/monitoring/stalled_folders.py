@@ -7,10 +7,10 @@ a model may be here without reaching its program, and nothing else would report 
 from pathlib import Path
 
 from ringgossip._base.log import log
+from ringgossip._base.polling import next_tick
 from ringgossip._base.text import seconds_text
 from ringgossip.net.thread_pools import ThreadPools
 from ringgossip.problems import Problem, problem
-from ringgossip.runtime.polling import next_tick
 
 STALL_SECONDS = 60.0
 CHECK_INTERVAL = 10.0

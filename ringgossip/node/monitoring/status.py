@@ -14,6 +14,8 @@ import trio
 from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.passes import Survey
+from ringgossip._base.polling import Poll
+from ringgossip.checkpoints.workers.readers import Readers
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -21,7 +23,8 @@ from ringgossip.events import ArtifactCompleted, Event, StorageTrouble
 from ringgossip.games.collector import Collector
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kind_names import all_kinds
-from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.live.overlay_watch import OverlayWatch
+from ringgossip.node.deliveries import Deliveries
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
@@ -35,10 +38,8 @@ from ringgossip.node.monitoring.lag import NodeLag
 from ringgossip.node.monitoring.lost_artifacts import lost_artifacts
 from ringgossip.node.monitoring.membership_problems import membership_problems
 from ringgossip.node.monitoring.named_kinds import NamedKinds
-from ringgossip.node.monitoring.readers import Readers
 from ringgossip.node.monitoring.single_relay import relay_problems
 from ringgossip.node.monitoring.stalled_folders import StalledFolders
-from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.results import (
     breaker_to_json,
     copies_to_json,
@@ -52,7 +53,7 @@ from ringgossip.node.results import (
     queue_to_json,
     quotas_to_json,
 )
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
@@ -61,7 +62,6 @@ from ringgossip.queues import queues_to_json
 from ringgossip.results import BreakerShape, Health
 from ringgossip.runtime.engine import Engine
 from ringgossip.runtime.event_listeners import EventQueue, Selects
-from ringgossip.runtime.polling import Poll
 from ringgossip.storage.upkeep.usage import StoredBytes
 
 _REPORT_INTERVAL = 5.0
@@ -81,7 +81,7 @@ class Monitor:
         self.first_contact = FirstContact(engine)
         self.unsent = UnsentData(engine, shares)
         self.lag = NodeLag(engine, self.unsent)
-        self.readers = Readers(engine, deliveries)
+        self.readers = Readers(engine, deliveries.getting, lambda: bool(deliveries))
         self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)

@@ -7,7 +7,7 @@ import trio
 from ringgossip._base.text import count_text, names_text
 from ringgossip.errors import TimedOut, UsageError
 from ringgossip.kind_names import is_named_kind, kind_or_name
-from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.deliveries import Deliveries
 from ringgossip.results import InboxItem
 from ringgossip.runtime.engine import Engine
 

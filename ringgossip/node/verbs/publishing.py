@@ -8,6 +8,7 @@ from typing import Any
 
 import trio
 
+from ringgossip.checkpoints.resuming.resume_path import resume_path
 from ringgossip.config.settings import check_terms
 from ringgossip.content.names import is_folder_name
 from ringgossip.content.record import Record
@@ -16,11 +17,10 @@ from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.folders.publishing.publisher import Publication, Publisher
 from ringgossip.folders.sharing.scanning import shared_as
 from ringgossip.identity import PeerId
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.node.verbs.gc import collect_garbage
 from ringgossip.node.verbs.lookup import artifact_key, local_artifact
 from ringgossip.node.verbs.offload import offload
-from ringgossip.node.verbs.resume_path import resume_path
 from ringgossip.node.verbs.versions import VersionVerbs
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack

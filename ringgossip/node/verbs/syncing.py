@@ -19,7 +19,7 @@ from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.item_paths import ItemPaths
 from ringgossip.node.results import drain_result, sync_result
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
 from ringgossip.node.unindexed import held_without_name, unindexed_last_copies
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Emit

@@ -1,13 +1,15 @@
 """`wait_for`, `versions` and `rollback`: check the arguments, make the request, and describe the answer."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from ringgossip._base.log import log
-from ringgossip._base.text import names_text
+from ringgossip._base.text import BUCKET_NAME, names_text
+from ringgossip.checkpoints.resuming.own_saves import OwnSaves, touch_newest
+from ringgossip.checkpoints.resuming.own_steps import OwnSteps
 from ringgossip.checkpoints.rules.mirror.resuming import (
     ResumePoint,
     broken_step_of,
@@ -19,20 +21,18 @@ from ringgossip.content.names import require_artifact_name
 from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.content.saves import partners_of
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.folders.delivery.destination import Destination
 from ringgossip.folders.publishing.publisher import Publisher
 from ringgossip.kinds import KINDS
 from ringgossip.node.author_folders import AuthorFolders
-from ringgossip.node.delivery.awaited_holders import wait_for_holders
-from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.delivery.destination import Destination
-from ringgossip.node.delivery.waiting import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
+from ringgossip.node.deliveries import Deliveries
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.results import artifact_of
-from ringgossip.node.sharing.own_saves import OwnSaves, touch_newest
-from ringgossip.node.sharing.own_steps import OwnSteps
-from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.shares import Shares
+from ringgossip.node.verbs.awaited_holders import wait_for_holders
+from ringgossip.node.verbs.delivered import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.verbs.inner_files import wait_inside_folders
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, BUCKET_NAME
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.requests.answers import (
     ArrivalRequest,
     Arrived,
@@ -137,7 +137,7 @@ class VersionVerbs:
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
             if self._query.is_ours(arrived.record):
                 await self._shares.started.wait()
-                saves = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+                saves = OwnSaves(self._shares.folders(), kind, (folder.folder for folder in folders))
                 if kind == "models":
                     await self._meet_members((deadline - trio.current_time()) / 2)
                 await saves.judged(deadline)
@@ -195,7 +195,7 @@ class VersionVerbs:
         deadline = trio.current_time() + timeout
         with trio.move_on_at(deadline):
             await self._shares.started.wait()
-        own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+        own = OwnSaves(self._shares.folders(), kind, (folder.folder for folder in folders))
         await self._meet_members(timeout / 2)
         await own.judged(deadline)
         last_good = own.last_good()
@@ -270,7 +270,7 @@ class VersionVerbs:
         return artifact.noted(identity=found.identity, step=found.step)
 
     async def _prepare_jobs(
-        self, steps: OwnSteps, folders: list[Destination], set_aside: bool, deadline: float
+        self, steps: OwnSteps, folders: Sequence[Destination], set_aside: bool, deadline: float
     ) -> list[tuple[ResumePoint, str]]:
         """Put the last whole step of each job into these folders; return each with its warning."""
         while True:
@@ -391,11 +391,11 @@ class VersionVerbs:
         return answer._replace(warnings=answer.warnings + late)
 
 
-def _delivered_to(folders: list[Destination], records: Iterable[Record]) -> list[Record]:
+def _delivered_to(folders: Sequence[Destination], records: Iterable[Record]) -> list[Record]:
     return [record for record in records if any(folder.planner.rule_for(record.key) for folder in folders)]
 
 
-def _was_deleted(folders: list[Destination], record: Record) -> bool:
+def _was_deleted(folders: Sequence[Destination], record: Record) -> bool:
     slots = ((folder.planner, folder.planner.slot_of(record.key)) for folder in folders)
     return any(slot is not None and planner.stays_away(slot, record) for planner, slot in slots)
 

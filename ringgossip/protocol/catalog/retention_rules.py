@@ -50,11 +50,10 @@ from ringgossip.filters import fits, globs_of
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
-from ringgossip.protocol.catalog.positions import Positions
 from ringgossip.protocol.catalog.rollback import rolled_back_series
-from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
+from ringgossip.protocol.interfaces.retention import PositionRules, SeriesIndex
 
 _DELAY: Final = 1.0  # seconds to wait, so that one pass handles many publications and receipts
 _RETRY: Final = 30.0  # recheck delay, while a rule is stuck, or a signed record may fail to persist
@@ -75,11 +74,13 @@ class _Plan(NamedTuple):
 class RetentionRules:
     """The state machine that applies this node's `retention:` to its own artifacts."""
 
-    def __init__(self, context: Context, *, series: Series, authorship: Authorship) -> None:
+    def __init__(
+        self, context: Context, *, series: SeriesIndex, positions: PositionRules, authorship: Authorship
+    ) -> None:
         self._name = context.name
         self._catalog = context.catalog
         self._series = series
-        self._positions = Positions(name=context.name, catalog=context.catalog, series=series)
+        self._positions = positions
         self._rules = context.rules
         self._flags = context.flags
         self._placement = context.placement

@@ -2,7 +2,7 @@
 
 That may be deliberate, so it is published. But the next save would displace the one undo copy, which is the
 newest model. For a week, each version therefore names that model, and holders keep it as a second undo copy
-(`protocol/replicas/history/undo_copies.py`).
+(`checkpoints/rules/copies/undo_copies.py`).
 
 The same holds for a new save on a machine that has started without the newest model: its job has resumed
 from an older one, or from nothing.

@@ -20,10 +20,10 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import DeliveredPath
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.interfaces.retention import LastCheckpointRules
 from ringgossip.protocol.policy.census import refusal_code
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
-from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 
 # After startup, an author that is not in the member list yet counts as living for this many seconds.
 _MEETING_SECONDS: Final = 30.0
@@ -56,7 +56,7 @@ class Slot(NamedTuple):
     origin: str  # empty: all authors
     name: str  # A folder's trailing slash may be missing.
     is_at_top: bool = False  # Its path lacks the author's subfolder: see `Planner.slot_under`.
-    at: str = ""  # its path, if that is not the usual one: see `folders/rules/delivery/replaced.py`
+    at: str = ""  # its path, if that is not the usual one: see `games/rules/delivery/replaced.py`
 
     @classmethod
     def of(cls, key: ArtifactKey, by_node: bool | None = None) -> Slot:
@@ -96,7 +96,7 @@ class Choice:
         *,
         older_versions: OlderVersionLookup,
         shared_storage: SharedStorage,
-        last_checkpoints: LastCheckpoints,
+        last_checkpoints: LastCheckpointRules,
         is_reading: Callable[[str, str], bool],
     ) -> None:
         self._membership = context.membership

@@ -19,8 +19,8 @@ from ringgossip.protocol.core import NEVER, Emit, NeedLink, Out
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.source_availability import SourceAvailability
-from ringgossip.protocol.download.turns import Turns
 from ringgossip.protocol.download.unserved import Unserved
+from ringgossip.protocol.interfaces.downloads import TurnRules
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.settings import DownloadSettings
@@ -41,7 +41,7 @@ class DownloadBacklog:
         backoff: RetryBackoff,
         quotas: Quotas,
         deferrals: Deferrals,
-        turns: Turns,
+        turns: TurnRules,
     ) -> None:
         self._settings = settings
         self._demand = demand

@@ -12,7 +12,7 @@
 - For the same reason, a save that has begun is finished: a newer version waits behind each of its queued
   files. Those start even if they outnumber the slots, because a holder keeps an overwritten save only while
   one of its files is being downloaded.
-- The download of a preview (`protocol/previews.py`) goes on as that of its signed version, once that has its
+- The download of a preview goes on as that of its signed version, once that has its
   turn. It is never parked or retried.
 - An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
   an artifact that it may not read, have us complete that from our own or other copies, and read it back as

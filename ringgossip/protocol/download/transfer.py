@@ -31,7 +31,7 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.source_availability import BucketSource, SourceAvailability
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.turns import CheckpointTurns, Turns
+from ringgossip.protocol.interfaces.downloads import TurnRules
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.links.breakers import Breakers
 from ringgossip.protocol.policy.download_order import SMALL_BYTES, SizeClass
@@ -62,6 +62,7 @@ class Transfer:
         rules: Rules,
         demand: LocalDemand,
         breakers: Breakers,
+        turns: type[TurnRules],
         rng: RandomSource,
         holders: Callable[[Record], Iterable[PeerId]],
         finalising: Callable[[Record], Finalise],
@@ -148,26 +149,14 @@ class Transfer:
             holders=holders,
         )
 
-        def is_urgent(record: Record) -> bool:
-            return is_requested(record) or demand.priority_of(record) == "critical"
-
-        own_turns = CheckpointTurns(
+        self.turns = turns(
             catalog=rules.catalog,
             wall=wall,
-            # A thin copy has arrived, as far as readers here are concerned. If a user requests the rest, that
-            # takes no turn from the next checkpoint.
-            is_active=lambda record: self.is_active(record) and not demand.has_thin_copy(record),
-            is_urgent=lambda record: is_urgent(record) or demand.has_thin_copy(record),
+            demand=demand,
+            is_active=self.is_active,
+            is_requested=is_requested,
             pulled=self._pulled_for_own_use,
         )
-        backup_turns = CheckpointTurns(
-            catalog=rules.catalog,
-            wall=wall,
-            is_active=self.is_active,
-            is_urgent=is_urgent,
-            pulled=lambda key: None,  # No reader here waits for an overwritten file of such a save.
-        )
-        self.turns = Turns(own=own_turns, backups=backup_turns, is_backup=demand.is_for_others)
         self.backlog = backlog = DownloadBacklog(
             settings=settings,
             demand=demand,
@@ -290,7 +279,7 @@ class Transfer:
         return failed is not None and (failed == record or failed.sequence > record.sequence)
 
     def start_preview(self, preview: Record, now: float) -> Out:
-        """Download a preview (`protocol/previews.py`), unless its content or its artifact is under way."""
+        """Download the preview of a file, unless its content or its artifact is under way."""
         if preview.root in self._slots.by_root or self.wanted(preview.key) or _has_too_many_chunks(preview):
             return []
         return self._lifecycle.start(preview, 1.0, now)

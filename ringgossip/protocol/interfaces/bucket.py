@@ -4,14 +4,30 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, Protocol
 
 from ringgossip.content.archive import ArchiveSummary
+from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketNeeded, Machine, Out
-from ringgossip.protocol.download.pending_fetches import PendingFetches
+from ringgossip.protocol.download.source_availability import BucketSource
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.census import WantedBecause
+from ringgossip.protocol.policy.receiving_rules import Eligibility
+from ringgossip.protocol.replicas.holdings.bucket_holder import BucketHolder
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.redundancy.older_version_repair import OlderVersionRepair
 from ringgossip.wire.messages import Message
+
+# A member's verdict on a version, given whether a user has requested it.
+WantingOf = Callable[[PeerId, Record, bool], WantedBecause | Eligibility]
+
+
+class BucketTable(BucketHolder, Protocol):
+    """The passive tables, which placement and downloads need before `BucketRules` can be constructed."""
+
+    def __init__(self, catalog: Catalog, membership: Membership, wanting_of: WantingOf) -> None: ...
+    @property
+    def pending(self) -> BucketSource: ...
 
 
 class Delay(NamedTuple):
@@ -42,7 +58,6 @@ class BucketRules(Machine, Protocol):
     def __init__(
         self,
         context: Context,
-        pending: PendingFetches,
         older_versions: OlderVersionLookup,
         older_version_repair: OlderVersionRepair,
         *,

@@ -6,11 +6,14 @@ from typing import Final, Protocol
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.problems import Problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Machine, Out
+from ringgossip.protocol.interfaces.retention import GrowthRules
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions
+from ringgossip.protocol.replicas.removal.keep_limits import KeepRules
 from ringgossip.wire.messages import BatchWanted
 
 FOLLOW_SECONDS: Final = 10  # A caller that waits for longer renews this after half the time.
@@ -78,3 +81,28 @@ class BatchRules(Machine, Protocol):
     def request_newest_record(self, record: Record, source: PeerId) -> Out: ...
     def awaited_until(self) -> float: ...
     def follow(self, records: Iterable[Record], now: float, seconds: int = FOLLOW_SECONDS) -> Out: ...
+
+
+class SpreadingRules(Protocol):
+    """One call for each event that concerns several of the machines above."""
+
+    def __init__(
+        self,
+        *,
+        me: PeerId,
+        outline: OutlineRules,
+        audience: AudienceRules,
+        announcing: AnnouncingRules,
+        batches: BatchRules,
+    ) -> None: ...
+    def on_record_admitted(
+        self, record: Record, before: Record | None, sender: PeerId | None, now: float
+    ) -> Out: ...
+    def peers_to_notify(self, record: Record, now: float) -> tuple[list[PeerId], set[PeerId]]: ...
+
+
+class KeepExcessRules(Protocol):
+    """Read-only queries for `status`."""
+
+    def __init__(self, context: Context, keep: KeepRules, growing: GrowthRules) -> None: ...
+    def problems(self, now: float) -> list[Problem]: ...

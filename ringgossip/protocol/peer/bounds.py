@@ -12,7 +12,6 @@ from operator import attrgetter, gt
 from typing import Any, NamedTuple
 
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.previews import MAX_PREVIEWS
 
 # --- the limits -----------------------------------------------------------------------------------
 
@@ -50,7 +49,7 @@ _TABLES = (
     _Table("wanted certificates", "asked_certificates", lambda m: 4096),
     _Table("reported errors", "event_throttle._emitted_at", lambda m: 256),
     _Table("unauthenticated hosts", "refusal_summary._hosts", lambda m: 1000),
-    _Table("previews", "transfer._slots.previews", lambda m: MAX_PREVIEWS),
+    _Table("previews", "transfer._slots.previews", lambda m: m.previews.limit),
     _Table("comparisons", "anti_entropy._linked", _twice_max_links),
 )
 _COUNTED_TABLES = (

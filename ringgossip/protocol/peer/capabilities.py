@@ -2,19 +2,38 @@
 
 from typing import NamedTuple
 
-from ringgossip.protocol.interfaces.bucket import BucketRules
+from ringgossip.protocol.interfaces.bucket import BucketRules, BucketTable
+from ringgossip.protocol.interfaces.checkpoints import CheckpointRules, PreviewRules
+from ringgossip.protocol.interfaces.downloads import TurnRules
 from ringgossip.protocol.interfaces.games import ExtractionRules, HiddenDeletionRules, PredecessorRules
-from ringgossip.protocol.interfaces.live import AnnouncingRules, AudienceRules, BatchRules, OutlineRules
+from ringgossip.protocol.interfaces.live import (
+    AnnouncingRules,
+    AudienceRules,
+    BatchRules,
+    KeepExcessRules,
+    OutlineRules,
+    SpreadingRules,
+)
+from ringgossip.protocol.interfaces.retention import GrowthRules
+from ringgossip.protocol.replicas.removal.keep_window import AnyWindow
 
 
 class Capabilities(NamedTuple):
     """The classes from which `Machines` constructs them."""
 
     bucket: type[BucketRules]
+    bucket_table: type[BucketTable]
     outline: type[OutlineRules]
     audience: type[AudienceRules]
     announcing: type[AnnouncingRules]
     batches: type[BatchRules]
+    spreading: type[SpreadingRules]
+    growth: type[GrowthRules]
+    keep_excess: type[KeepExcessRules]
+    checkpoints: type[CheckpointRules]
+    previews: type[PreviewRules]
+    turns: type[TurnRules]
+    checkpoint_window: type[AnyWindow]
     predecessors: type[PredecessorRules]
     extraction: type[ExtractionRules]
     hidden_deletions: type[HiddenDeletionRules]

@@ -64,7 +64,7 @@ from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
 from ringgossip.protocol.peer.verbs.table import TASKS
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.protocol.status.run import Reader
+from ringgossip.protocol.status.reports import Reader
 from ringgossip.wire.messages import Message, SignalForwarded
 
 

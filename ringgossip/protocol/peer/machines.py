@@ -28,7 +28,6 @@ from ringgossip.protocol.catalog.ended_records import Archiving
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.retirements import Retirements
 from ringgossip.protocol.catalog.rumors import Rumors
-from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.catalog.version_choice import Choice
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.context import Context
@@ -42,7 +41,6 @@ from ringgossip.protocol.core import (
     Restored,
     Signer,
 )
-from ringgossip.protocol.download.pending_fetches import PendingFetches
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
 from ringgossip.protocol.interfaces.games import ExtractionRules, HiddenDeletionRules
@@ -62,26 +60,21 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.target_selection import TargetSelection
-from ringgossip.protocol.previews import Previews
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.assignment.copy_counts import CopyCounts
 from ringgossip.protocol.replicas.assignment.local_demand import LocalDemand
 from ringgossip.protocol.replicas.assignment.offering import Offering
 from ringgossip.protocol.replicas.assignment.rescanner import Rescanner
 from ringgossip.protocol.replicas.assignment.wants import Wants
-from ringgossip.protocol.replicas.history.expired_downloads import ExpiredDownloads
 from ringgossip.protocol.replicas.history.expiry import Expiry
 from ringgossip.protocol.replicas.history.stored_form import StoredForm
 from ringgossip.protocol.replicas.history.trash import Trash, disk_at_start
 from ringgossip.protocol.replicas.history.trash_queries import TrashQueries
-from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
 from ringgossip.protocol.replicas.holdings.departed_holders import DepartedHolders
 from ringgossip.protocol.replicas.holdings.ended_versions import EndedVersions
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Inventory, Versions
-from ringgossip.protocol.replicas.holdings.key_holders import KeyHolders
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.placement import Placement
@@ -98,18 +91,14 @@ from ringgossip.protocol.replicas.redundancy.pushes import Pushes
 from ringgossip.protocol.replicas.redundancy.repair import Repair
 from ringgossip.protocol.replicas.removal.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.removal.eviction import Eviction
-from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.guard import Guard
-from ringgossip.protocol.replicas.removal.keep_excess import KeepExcess
 from ringgossip.protocol.replicas.removal.keep_limits import KeepRules
-from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.removal.offload_verification import OffloadVerification
 from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.requests.tasks import Tasks
 from ringgossip.protocol.settings import ProtocolSettings
-from ringgossip.protocol.status.checkpoints import Checkpoints
 from ringgossip.protocol.status.explaining import Explainer
 from ringgossip.protocol.status.reports import Reports
 from ringgossip.protocol.token_extensions import TokenExtensions
@@ -190,6 +179,7 @@ class Machines:
             serving=self.serving,
             transfer=self.transfer,
         )
+        self.checkpoints = capabilities.checkpoints(self.context)
         self._build_upkeep(restored)
         self._build_publishing(self.context, restored)
         self._build_removal(self.context)
@@ -206,7 +196,6 @@ class Machines:
         """Construct the catalog, and what else is kept for each artifact."""
         self.catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
         self.outline = self._capabilities.outline(self.catalog)
-        self.series = Series(self.catalog)
         self.retirements = Retirements(self.catalog, self.settings.replicas)
         self.flags = PersistedFlags(restored.flags)
         self.fallbacks = Fallbacks()
@@ -349,12 +338,12 @@ class Machines:
             # `batches` uses this map, and knows which of its records precede their authors' announcements.
             is_ahead=lambda record: self.batches.is_ahead_of_holdings(record),
         )
-        key_holders = KeyHolders(
+        self._bucket_table = bucket_contents = self._capabilities.bucket_table(
+            self.catalog,
             self.membership,
             # `wants` needs placement, which counts the bucket's copy only while a member has its keys.
             wanting_of=lambda peer, record, asked: self.wants.verdict_for(peer, record, asked),
         )
-        bucket_contents = Contents(self.catalog, key_holders)
         self.older_records = OlderRecords(self.catalog, self.versions, self.replica_map, bucket_contents)
         self.placement = Placement(
             name=self.name,
@@ -436,7 +425,6 @@ class Machines:
 
     def _build_downloads(self, restored: Restored) -> None:
         """Construct the machine that downloads, from peers or from the bucket."""
-        self.pending_fetches = PendingFetches(self.placement.bucket)
         self.transfer = Transfer(
             holds_enough=self.wants.holds_enough,
             settings=self.settings.download,
@@ -457,7 +445,8 @@ class Machines:
             pullers=self.wants.chosen_holder_ids,
             wanters=self.audience.wanters,
             substitute=Substitution(self.catalog, self.flags, self.versions, self.fallbacks).substitute,
-            bucket=self.pending_fetches,
+            bucket=self._bucket_table.pending,
+            turns=self._capabilities.turns,
             lag=self.membership.lag,
             wall=self.clock.wall,
             # Whether the replaced version stays depends on the guard and on repair, which need downloads.
@@ -514,34 +503,32 @@ class Machines:
         )
         self.retention_rules: RetentionRules = RetentionRules(
             context,
-            series=self.series,
+            series=self.checkpoints.series,
+            positions=self.checkpoints.positions,
             authorship=self.authorship,
         )
         self.unsent_versions = UnsentVersions(context, self.remembered)
-        self.previews = Previews(context, restored.store)
+        self.previews = self._capabilities.previews(context, restored.store)
         self.record_listeners: list[Callable[[Record, float], None]] = []
-        self.checkpoints = Checkpoints(context)
 
     def _build_removal(self, context: Context) -> None:
         """Construct the machines that know what readers need, and those that remove other copies."""
         self.older_versions: OlderVersionLookup = OlderVersionLookup(context)
         self.shared_storage: SharedStorage = SharedStorage(context)
-        self.last_checkpoints = LastCheckpoints(context)
-        self.last_backups = LastCheckpoints(context, needs_skipped=True)
         self.choice = Choice(
             context,
             older_versions=self.older_versions,
             shared_storage=self.shared_storage,
-            last_checkpoints=self.last_checkpoints,
+            last_checkpoints=self.checkpoints.last,
             is_reading=self._is_bucket_reading,
         )
-        self.growing = GrowingFiles(context)
+        self.growing = self._capabilities.growth(context)
         self.delivery_needs = DeliveryNeeds(context, self.choice, self.growing)
-        self.keep: KeepRules = KeepRules(context, self.growing)
-        self.keep_excess = KeepExcess(context, self.keep, self.growing)
+        self.keep: KeepRules = KeepRules(context, self.growing, self._capabilities.checkpoint_window)
+        self.keep_excess = self._capabilities.keep_excess(context, self.keep, self.growing)
         self.guard = Guard(
             context,
-            last_checkpoints=self.last_checkpoints,
+            last_checkpoints=self.checkpoints.last,
             authorship=self.authorship,
             choice=self.choice,
             # `extraction` needs the next version to stay, and removes the old one through this guard.
@@ -560,18 +547,15 @@ class Machines:
     def _build_history(self, context: Context, restored: Restored) -> None:
         """Construct the machines for expired, overwritten and deleted files."""
         self.trash = Trash(context, restored.disk, restored.packed)
-        self.undo = UndoCopies(context, guard=self.guard, trash=self.trash, last_backups=self.last_backups)
+        self.undo = self.checkpoints.build_undo(self.guard, self.trash)
         self.stored_form = StoredForm(context, guard=self.guard, trash=self.trash)
         self.trash_queries = TrashQueries(context, self.trash)
         self.expiry = Expiry(
             context,
             guard=self.guard,
-            last_checkpoints=self.last_checkpoints,
+            last_checkpoints=self.checkpoints.last,
             undo=self.undo,
             caught_up=self._has_compared,
-        )
-        self.expired_downloads = ExpiredDownloads(
-            self.catalog, self.transfer, self.last_checkpoints, self.last_backups, self.placement.save_of
         )
 
     def _build_redundancy(self, context: Context, restored: Restored) -> None:
@@ -600,9 +584,15 @@ class Machines:
             unverified=self.admission.waiting,
             lost_versions=self.lost_versions,
         )
+        self.live = self._capabilities.spreading(
+            me=self.me,
+            outline=self.outline,
+            audience=self.audience,
+            announcing=self.announcing,
+            batches=self.batches,
+        )
         self.bucket = self._capabilities.bucket(
             context,
-            self.pending_fetches,
             self.older_versions,
             self.older_version_repair,
             orders=self._credential_orders,
@@ -697,7 +687,7 @@ class Machines:
             self.undo,
             self.remembered,
             self.predecessors,
-            self.expired_downloads,
+            self.checkpoints.expired_downloads,
             self.older_version_repair,
             self.archiving,
             self.drain,
@@ -750,7 +740,7 @@ class Machines:
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
         self.undo.restore(restored.flags)
-        self.series.restore()
+        self.checkpoints.series.restore()
         for record in self.catalog.records():
             self.authorship.note_going_back(record)
             self.outline.update(record)
@@ -783,7 +773,7 @@ class Machines:
 
     def _is_artifact_busy(self, key: ArtifactKey) -> bool:
         """Return whether we are publishing an artifact, or finishing its download after its expiry."""
-        return self.authorship.is_busy(key) or self.expired_downloads.is_finishing(key)
+        return self.authorship.is_busy(key) or self.checkpoints.expired_downloads.is_finishing(key)
 
     def knows_catalog(self) -> bool:
         """Return whether we have read the bucket or, without one, another member's catalog."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
+from ringgossip._base.text import BUCKET_NAME
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import CopyConfirmed
@@ -11,7 +12,7 @@ from ringgossip.protocol.core import BucketChanged, BucketRead, Emit, Out, Verif
 from ringgossip.protocol.membership.node_metadata import fault_of, read_meta
 from ringgossip.protocol.peer import on_certificates, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, BUCKET_NAME
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 
 

@@ -97,7 +97,7 @@ def _on_name_retired(m: Machines, order: NodeCertificate, now: float) -> Out:
     retired_nodes = set(m.catalog.nodes_of(order.name))
     if m.catalog.cutoffs.is_any_by(retired_nodes):
         # The checkpoints of other authors that its cutoffs had ended are listed again.
-        m.series.restore()
+        m.checkpoints.series.restore()
         m.rules.rescan(now)
         m.lost_versions.schedule_full_scan(now)
     m.retention_rules.schedule_pass(None, now)

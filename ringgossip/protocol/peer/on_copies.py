@@ -1,12 +1,9 @@
 """Reactions to our own copies appearing and disappearing. For other peers', see `on_remote_copies.py`.
 
 Each function passes one event to the state machines that it concerns, and returns their effects. `m` holds
-them all: `machines.py` shows the class of each, whose module explains it. These are easy to confuse:
-
-- `offers` invites peers to download a version, and answers their invitations.
-- `audience` says which peers hear of a routine version at once. The others get it later, from `batches`,
-  except for `batches.followers`: peers that have subscribed to all our routine records for a while.
-- `rules.weights` scores peers, for example to choose those that we gossip with or push a version to.
+them all: `machines.py` shows the class of each, whose module explains it. `checkpoints`, `live` and `bucket`
+are the capabilities, and get one call for each event. `offers` invites peers to download a version, and
+`rules.weights` scores them, for example to choose those that we gossip with.
 
 `live/rules/` explains routine versions (`Record.is_routine`). `anchor_of` is equal for a
 non-routine version and all the routine ones that follow it.
@@ -103,9 +100,7 @@ def on_copy_added(m: Machines, record: Record, now: float) -> Out:
     if not m.demand.lacks_needed_files(record):
         out += m.requests.on_copy_confirmed(m.me, record.key.hash, record.sequence, now)
     m.expiry.schedule_sweep_for(record, now)
-    newest_here = m.versions.visible(record.key) or record
-    if newest_here.attrs.undoable:
-        m.undo.schedule_check(now)  # The file that this save replaced may now be an undo copy.
+    m.checkpoints.on_copy_added(m.versions.visible(record.key) or record, now)
     if _may_old_version_need_copies(m, record, previous) or keeps_previous:
         m.older_version_repair.schedule_round(now)
     m.relayed_receipts.on_copy_added(record, now)
@@ -160,11 +155,8 @@ def _peers_to_notify(
         return at_once, _ALL_PEERS
     if record.signer not in m.membership.alive():
         return at_once, _ALL_PEERS  # All members are working out which version has survived.
-    recipients = m.audience.recipients(record)
-    if record.signer == m.me:
-        at_once = list(dict.fromkeys(at_once + recipients))  # It shares a packet with the record.
-    soon = {*recipients, *m.batches.followers(now), *m.audience.leaving(record.kind)}
-    return at_once, soon
+    urgent, soon = m.live.peers_to_notify(record, now)
+    return list(dict.fromkeys(at_once + urgent)), soon
 
 
 def on_copy_lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) -> Out:

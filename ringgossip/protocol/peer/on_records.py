@@ -9,18 +9,7 @@ None for a record that we have just signed.
 from collections.abc import Sequence
 
 from ringgossip.content.batches import is_batch, is_statement
-from ringgossip.content.catalog import Unlisted
-from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record, publication_of
-from ringgossip.content.sidecars import is_bundle
-from ringgossip.events import (
-    ArtifactAnnounced,
-    ArtifactConflict,
-    ArtifactExpired,
-    ArtifactNotPermitted,
-    ArtifactWithdrawn,
-    AuthorChanged,
-)
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.admission import Offered
@@ -37,7 +26,7 @@ from ringgossip.protocol.core import (
     SurvivorChanged,
     WantChanged,
 )
-from ringgossip.protocol.peer import on_copies, on_members
+from ringgossip.protocol.peer import on_copies, on_members, record_events
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.policy.receiving_rules import Refusal
@@ -166,17 +155,16 @@ def on_record_admitted(
     """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
     was_listed = before is not None and not m.catalog.unlisted(before)
     out = m.expiry.on_record_admitted(record, now)
-    out += m.series.on_record_admitted(record)
-    for listener in m.record_listeners:
+    out += m.checkpoints.on_record_admitted(record, before)
+    for listener in m.record_listeners:  # those of queues
         listener(record, now)
-    m.checkpoints.on_record_admitted(record, before)
     m.retention_rules.schedule_pass(record, now)
     m.absent_holders.on_record_admitted(record, before, now)
     m.bucket.on_record_admitted(record, now)
     if before is not None:
         out += _on_record_replaced(m, record, before, now)
     is_listed = not m.catalog.unlisted(record)
-    out += _report_admission(m, record, was_listed, now)
+    out += record_events.report_admission(m, record, was_listed, now)
     if is_listed and record.origin != m.name:
         m.keep.on_record_admitted(record, now)
 
@@ -203,7 +191,7 @@ def on_record_admitted(
 def _on_record_replaced(m: Machines, record: Record, before: Record, now: float) -> Out:
     """Update what we keep about an artifact's previous record, and about our copy of it."""
     m.older_records.on_record_replaced(before, record)
-    out = m.undo.forget(record.key)
+    out: Out = []
     if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
         out += m.flags.mark_evicted(record)  # An amendment brings back nothing that was offloaded or evicted.
     held = m.versions.visible(record.key)
@@ -216,55 +204,16 @@ def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId |
     """Pass a new record on: by gossip or, if a file has merely grown, only to those who need it now."""
     if not KINDS[record.kind].live:
         return m.rumors.spread(record, now, but=sender)
-    m.outline.update(record)
-    out = m.batches.on_record_admitted(record, sender, now)
+    out = m.live.on_record_admitted(record, before, sender, now)
     has_only_new_content = record.is_routine
-    if not has_only_new_content:
-        m.announcing.forget(record.key)
-        # A queue signs many records a second. A member that the author has missed finds them by anti-entropy.
-        is_of_a_queue = is_batch(record.name) or is_statement(record)
-        if is_of_a_queue and m.rumors.has_reached_all(record, sender):
-            return out
-        return out + m.rumors.spread(record, now, but=sender)
-    m.anti_entropy.expect_differences(until=now + m.settings.routine.spread_within)
-    is_just_signed = sender is None
-    if is_just_signed and before is not None:
-        return out + m.announcing.published(before, record, now)
-    m.announcing.forget(record.key)
-    return out
-
-
-def _report_admission(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
-    """Emit the event for a record that entered the catalog."""
-    artifact = record.key.text
-    why_unlisted = m.catalog.unlisted(record)
-    if not why_unlisted:
-        return [Emit(ArtifactAnnounced(artifact, record.sequence, record.size))]
-    if why_unlisted is Unlisted.EXPIRED:
-        if not was_listed:
-            return []  # We did not list it before either, so nothing has changed for our user.
-        return [Emit(_expiry_event(m, record))]
-    out: Out = []
-    if why_unlisted is Unlisted.NOT_PERMITTED:
-        out += m.event_throttle.emit(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
-    if record.withdrawn:
-        out.append(Emit(ArtifactWithdrawn(artifact, record.sequence)))
-    return out
-
-
-def _expiry_event(m: Machines, record: Record) -> ArtifactExpired:
-    return ArtifactExpired(record.key.text, record.sequence, _restorable_sequence(m, record))
-
-
-def _restorable_sequence(m: Machines, record: Record) -> int:
-    """Return the version to which the user can roll back an expired artifact; 0 if there is none."""
-    if not m.catalog.has_ended_with_history(record):
-        return 0
-    if record.attrs.renamed or is_bundle(record):
-        return 0
-    if record.withdrawn:
-        return record.sequence - 1  # A tombstone has a number of its own, but no content.
-    return record.sequence
+    if has_only_new_content:
+        m.anti_entropy.expect_differences(until=now + m.settings.routine.spread_within)
+        return out
+    # A queue signs many records a second. A member that the author has missed finds them by anti-entropy.
+    is_of_a_queue = is_batch(record.name) or is_statement(record)
+    if is_of_a_queue and m.rumors.has_reached_all(record, sender):
+        return out
+    return out + m.rumors.spread(record, now, but=sender)
 
 
 def _on_version_listed(
@@ -276,8 +225,8 @@ def _on_version_listed(
     m.lost_versions.on_record_admitted(record, now)
     on_copies.update_indexes(m, record.key, now)
     out = m.ranking.on_artifact_changed(record, now)
-    out += _report_conflict(m, record)
-    out += _report_author_change(m, record, before)
+    out += record_events.report_conflict(m, record)
+    out += record_events.report_author_change(m, record, before)
     if m.wants.wants_now(record, now):
         out += m.transfer.want(record, now)
     out += m.offers.on_record_admitted(record, now)
@@ -299,44 +248,12 @@ def _note_copy_of_author(m: Machines, record: Record, before: Record | None) -> 
     m.replica_map.apply_announcement(Holding(entry_of(record), dropped), record.signer)
 
 
-def _report_conflict(m: Machines, record: Record) -> Out:
-    """Emit `ArtifactConflict` if this record conflicts with another author's, whose content differs."""
-    conflict = m.catalog.conflict(record.kind, record.name)
-    if conflict is None or record not in conflict:
-        return []
-    winner, loser = conflict
-    if winner.root == loser.root:
-        return []
-    return [Emit(ArtifactConflict(record.kind, record.name, winner.origin, loser.origin))]
-
-
-def _report_author_change(m: Machines, record: Record, before: Record | None) -> Out:
-    """Emit `AuthorChanged` if this record displaces another origin's as the current one."""
-    if KINDS[record.kind].live or m.catalog.newer_author(record):
-        return []
-    others = [
-        other
-        for other in m.catalog.by_precedence(record.kind, record.name)
-        if other.origin != record.origin and not m.catalog.unlisted(other)
-    ]
-    if not others:
-        return []
-    latest = others[0]
-    if latest.root == record.root:
-        return []  # Readers notice no change.
-    if m.authorship.is_unaware_of_catalog and not m.versions.held_sequence(latest.key):
-        return []  # A newcomer does not report the cluster's past.
-    if before is not None and is_older(latest, before):
-        return []  # this origin's previous version was already current
-    return [Emit(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
-
-
 def on_want_changed(m: Machines, change: WantChanged, now: float) -> Out:
     """Start or stop downloading a version after the policy re-evaluated it."""
     record = change.record
     if m.catalog.get(record.key) != record:
         return []  # Another record has replaced it since the policy decided.
-    if m.expired_downloads.is_finishing(record.key) and not change.wanted:
+    if m.checkpoints.expired_downloads.is_finishing(record.key) and not change.wanted:
         return []  # It has expired during its download, which is allowed to finish.
     if change.wanted:
         return m.transfer.want(record, now)
@@ -408,7 +325,7 @@ def on_artifact_ended(m: Machines, record: Record, now: float) -> Out:
     m.lost_versions.on_artifact_ended(key)
     out = m.flags.forget(key)
     out += m.trash.on_record_superseded(_newest_in_memory(m, record), None)
-    out += m.expired_downloads.on_artifact_ended(key, now)
+    out += m.checkpoints.on_artifact_ended(key, now)
     out += m.older_version_repair.on_artifact_ended(key)
     out += m.ranking.on_artifact_changed(record, now)
     out += m.requests.on_artifact_ended(key.hash, m.catalog.unlisted(record).value, now)
@@ -423,7 +340,7 @@ def _newest_in_memory(m: Machines, record: Record) -> Record:
 def on_record_expired(m: Machines, notice: Expired, now: float) -> Out:
     """Handle a record whose lifetime has just ended."""
     record = notice.record
-    return [Emit(_expiry_event(m, record)), *on_artifact_ended(m, record, now)]
+    return [Emit(record_events.expiry_event(m, record)), *on_artifact_ended(m, record, now)]
 
 
 def on_records_archived(m: Machines, records: Sequence[Record] | None, now: float) -> None:
@@ -436,5 +353,5 @@ def on_records_archived(m: Machines, records: Sequence[Record] | None, now: floa
         if m.catalog.in_memory(key.hash) is None:
             m.authorship.on_record_archived(key)
             m.retention_rules.on_record_archived(key)
-            m.series.on_record_archived(key)
+            m.checkpoints.on_record_archived(key)
             m.keep.on_record_archived(key)

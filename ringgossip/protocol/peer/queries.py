@@ -9,7 +9,7 @@ Such an alias may say more than the method's name, which relies on its owner: `t
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial
-from itertools import chain, starmap
+from itertools import starmap
 from typing import Any
 
 from ringgossip._base.disk_use import DiskUse
@@ -45,7 +45,7 @@ from ringgossip.protocol.requests.answers import SyncProgress, UnderReplicated
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.status.explaining import Waiting
 from ringgossip.protocol.status.overview import Overview, overview
-from ringgossip.protocol.status.run import Reader, checkpoints_to_json, readers_to_json
+from ringgossip.protocol.status.reports import Reader
 from ringgossip.protocol.status.views import Search, Views
 
 _LONG_GONE = 3600.0  # seconds after which lists of members fold an absent one into a line
@@ -170,8 +170,8 @@ class Queries(MemberQueries):
         self.is_from_present_run = m.choice.is_from_present_run
 
         # Pointers, such as `latest`, and their targets.
-        self.pointers = m.series.pointers
-        self.named_paths = m.series.named_paths
+        self.pointers = m.checkpoints.series.pointers
+        self.named_paths = m.checkpoints.series.named_paths
         self.target_slots = pointer_rules.target_slots
         self.is_target_there = pointer_rules.is_target_there
 
@@ -541,13 +541,7 @@ class Queries(MemberQueries):
         for peer, report in m.reports.known(now).items() if of_all else ():
             if peer in living:
                 readers[living[peer]] = tuple(starmap(Reader, report.readers))
-        wall = self.wall(now)
-        return {
-            "checkpoints": checkpoints_to_json(
-                m.checkpoints, list(chain(*readers.values())), set(living.values()), wall
-            ),
-            "readers": readers_to_json(readers, wall),
-        }
+        return m.checkpoints.run_to_json(readers, set(living.values()), self.wall(now))
 
     def shown_members(self, now: float) -> list[Member]:
         """Return `recent_members` and `unseen_members`, for people."""

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from itertools import islice
 from typing import NamedTuple
 
-from ringgossip._base.text import count_text, names_text, rate_text
+from ringgossip._base.text import BUCKET_NAME, count_text, names_text, rate_text
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
@@ -24,7 +24,6 @@ from ringgossip.protocol.policy.census import WantedBecause
 from ringgossip.protocol.policy.receiving_rules import Eligibility, Refusal, may_receive
 from ringgossip.protocol.policy.weights import push_weight
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET_NAME
 from ringgossip.protocol.replicas.holdings.claims import Claim, blocking, claims_text, public_name
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.removal.guard import Guard

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from heapq import nlargest
 from itertools import islice
+from typing import NamedTuple
 
 from ringgossip._base.text import printable
 from ringgossip.identity import PeerId
@@ -18,7 +19,6 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.lateness import refused_for_room
-from ringgossip.protocol.status.run import Reader
 from ringgossip.protocol.status.totals import LastDay, Total, listed_by_kind, sizes_by_kind, sums_by_kind
 from ringgossip.wire.messages import (
     FOLDER_BYTES,
@@ -39,6 +39,21 @@ _HELPERS = 2  # linked members asked to relay a report, until one is known to ha
 _MAX_RELAYED_AGE = 1.0  # max age in seconds of a cached report that is relayed
 _MAX_ARRIVING = 16
 _MAX_GIVERS = 4
+
+
+class Reader(NamedTuple):
+    """One kind in one delivery folder. The fields with defaults describe the checkpoint that it shows."""
+
+    kind: str
+    folder: str
+    saves_behind: int
+    seconds_behind: int  # the age of the first save that it lacks
+    history: tuple[int, ...]  # of `seconds_behind`, the newest last
+    author: str = ""
+    checkpoint: str = ""
+    version: int = 0
+    published_at: int = 0  # Unix milliseconds
+    cost_bytes: int | None = None  # None unless it was downloaded since the peer's start
 
 
 class Reports:

@@ -4,13 +4,13 @@ from collections.abc import Generator
 from dataclasses import dataclass, replace
 from heapq import nsmallest
 
+from ringgossip._base.text import BUCKET_NAME
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.links.breakers import BreakerView
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET_NAME
 from ringgossip.protocol.replicas.holdings.shared_storage import SharedStorage
 from ringgossip.results import TransferView as TransferView
 from ringgossip.results import UploadView as UploadView

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from ringgossip import events
+from ringgossip._base.text import BUCKET_NAME
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sets import JOINED, folders_of
@@ -23,7 +24,6 @@ from ringgossip.protocol.core import (
     SendChunk,
 )
 from ringgossip.protocol.peer.queries import Queries
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET_NAME
 from ringgossip.simulation.disk_effects import Change
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import Carrier

@@ -18,6 +18,7 @@ from math import floor, log2
 from random import Random
 from typing import Any
 
+from ringgossip.checkpoints.rules.copies.turns import Turns
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
@@ -100,6 +101,7 @@ class _Peer:
         versions = Versions(self.inventory, self.serving.is_pulled)
         self.transfer = Transfer(
             settings=DownloadSettings(),
+            turns=Turns,
             me=self.id,
             inventory=self.inventory,
             rules=rules,

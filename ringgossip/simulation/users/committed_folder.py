@@ -8,9 +8,9 @@ from functools import partial
 
 from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.rules.commits import Commit, Commits, FileState
+from ringgossip.checkpoints.rules.save_manifests import SaveStatements
 from ringgossip.config import ShareFolder
 from ringgossip.content.saves import SavedFile
-from ringgossip.folders.rules.save_manifests import SaveStatements
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.users.user import User

@@ -4,6 +4,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
+from ringgossip.capabilities import PLANNER_PARTS
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
@@ -48,7 +49,7 @@ class DeliveryFolder:
     def _planner_of(self, core: PeerCore) -> Planner:
         if (before := self._planner) is not None and before.query is core.query:
             return before
-        planner: Planner = Planner(core.query, lambda: [planner])
+        planner: Planner = Planner(core.query, PLANNER_PARTS, lambda: [planner])
         self._planner, planner.rules = planner, self._world.specs[self._node.index].deliver
         if before is None:
             planner.began = dict.fromkeys(map(identity, planner.rules), now := self._node.clock.wall())

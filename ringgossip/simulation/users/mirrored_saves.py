@@ -1,4 +1,4 @@
-"""The saves of one simulated mirror: what `node/sharing/` does between a scan and the core.
+"""The saves of one simulated mirror: what a real folder does between a scan and the core.
 
 `Saves` decides what is sent. A batch is read in no time, and either all of it is signed or nothing.
 """
@@ -9,11 +9,12 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.rules.mirror.saves import Saves
+from ringgossip.checkpoints.rules.save_manifests import SaveStatements
 from ringgossip.content.saves import SavedFile
-from ringgossip.folders.rules.save_manifests import NO_STATEMENT, SaveStatements, Statement
 from ringgossip.folders.rules.sharing.records import ShareRecords
 from ringgossip.folders.rules.sharing.saves import SaveBatch
 from ringgossip.folders.rules.sharing.settling import Settling
+from ringgossip.folders.rules.statement import NO_STATEMENT, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
@@ -54,7 +55,7 @@ class MirroredSaves:
         marks.without_writer = unpublished.difference(marks.being_written)
         marks.may_be_logs = unpublished if KINDS[self._kind].appends else ()
         batches = self.saves.scanned(settling.process_scan(found, now), now)
-        settling.held, settling.logs = self.saves.held, self.saves.logs
+        settling.hold_with_saves(self.saves.held, self.saves.logs)
         return [file for batch in batches for file in self._attempt(batch, now)]
 
     def _attempt(self, batch: SaveBatch, now: float) -> list[Found]:

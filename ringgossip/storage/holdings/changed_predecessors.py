@@ -1,6 +1,6 @@
 """The files of replaced machines that a program has changed, and that await their repair at their paths.
 
-A leftover (`folders/rules/delivery/replaced.py`) is a symlink to `NAME@N`. An exporter opens it, and migrates
+A leftover (`games/rules/delivery/replaced.py`) is a symlink to `NAME@N`. An exporter opens it, and migrates
 its schema. If that file moved to damaged/ at once, its games would leave the user's folder, and on their only
 holder they would never return. So it stays, as a changed replica does (`damage.py`).
 """

@@ -45,10 +45,8 @@ from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.files.openers import why_readers_are_unknown
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.displacing import make_way
-from ringgossip.storage.incoming.growing import extend
-from ringgossip.storage.incoming.in_place import NEEDED, KeptOpen, NotInPlace
+from ringgossip.storage.incoming.live_updates import NEEDED, ChangedFiles, KeptOpen, NotInPlace
 from ringgossip.storage.incoming.naming import ReplicaNames, is_newest, point_symlink
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.incoming.receiving import Receiving
@@ -76,7 +74,7 @@ class Finishing:
         receiving: Receiving,
         space: Space,
         spares: Spares,
-        changed: ChangedReplicas,
+        changed: ChangedFiles,
         make_whole: Callable[[Record], None],
         on_problem: Callable[[str], None],
     ) -> None:
@@ -125,7 +123,7 @@ class Finishing:
                 met_reader = isinstance(problem, KeptOpen)
                 partial = self._receiving.start_over(partial, str(problem))
         if self._receiving.in_place and not replica_stays:
-            grown = extend(self._holdings, record, partial, self._space)
+            grown = self._receiving.live.extend(record, partial)
             if grown is not None:
                 self._receiving.abandon(record.root, keep=False)
                 self._spares.forget_older(record)
@@ -197,7 +195,7 @@ class Finishing:
         self._check(record, partial)
         self._holdings.reader.put_header(record, _header_of(partial))
         self._index.ask(lambda database: self._holdings.manifests.ensure(database, record.root))
-        stored = self._receiving.updates.update(partial)
+        stored = self._receiving.live.databases.update(partial)
         with contextlib.suppress(OSError):
             remove(partial.path)
         self._spares.hold(record)  # A peer may have finished downloading one during this update.

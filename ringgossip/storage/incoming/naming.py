@@ -28,7 +28,7 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import damaged_slot
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
+from ringgossip.storage.incoming.live_updates import ChangedFiles
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.incoming.reuse import twin
 from ringgossip.storage.layout import Layout, ReplicaFolders
@@ -86,7 +86,7 @@ class ReplicaNames:
         self,
         *,
         holdings: Holdings,
-        changed: ChangedReplicas,
+        changed: ChangedFiles,
         downloads: Callable[[], list[Partial]],
         discard: Callable[[bytes], None],
         on_problem: Callable[[str], None],

@@ -27,9 +27,8 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.holdings.whole_copies import why_whole
 from ringgossip.storage.incoming.arriving_chunks import write_chunk
-from ringgossip.storage.incoming.growing import find_prefix
 from ringgossip.storage.incoming.hashed import save_hashed
-from ringgossip.storage.incoming.in_place import InPlace, NotInPlace
+from ringgossip.storage.incoming.live_updates import LiveUpdates, NotInPlace
 from ringgossip.storage.incoming.methods import Destination, choose_destinations
 from ringgossip.storage.incoming.naming import is_newest, orphan_of
 from ringgossip.storage.incoming.partial import ChunkDonor, Keeper, Partial
@@ -56,6 +55,7 @@ class Receiving:
         space: Space,
         spares: Spares,
         reserve: Reserve,
+        live: LiveUpdates,
         on_problem: Callable[[str], None],
         on_tidy: Callable[[], None],
         in_place: bool,
@@ -75,7 +75,7 @@ class Receiving:
         self._spares = spares
         self._make_room = reserve.make_room
         self.in_place = in_place
-        self.updates = InPlace(holdings=holdings, is_private=in_place)
+        self.live = live
 
         def tidy() -> None:
             reserve.expire()
@@ -134,7 +134,7 @@ class Receiving:
         try:
             if Destination.REPLICA in self._destinations(record):
                 # `begin` reserves the rest, once the changes are known.
-                size = max(0, size - self.updates.replica(record).size)
+                size = max(0, size - self.live.databases.replica(record).size)
         except NotInPlace as problem:
             obstacle = str(problem)
         self._reserve(record, size, self._spares.path_for(record), obstacle)
@@ -304,12 +304,12 @@ class Receiving:
         path = self._layout.part(record.root)
         if not _is_sqlite(record):
             self._space.move(record.root, path, lambda _: self._make_room(record))
-            return find_prefix(self._holdings, record, manifest) if self.in_place and not obstacle else None
+            return self.live.find_prefix(record, manifest) if self.in_place and not obstacle else None
         try:
             try:
                 has_copy = basis is not None and basis.whole is not None
                 if not obstacle and not has_copy and Destination.REPLICA in self._destinations(record):
-                    return self.updates.borrow(
+                    return self.live.databases.borrow(
                         record, manifest, lambda size: self._reserve(record, size, path)
                     )
             except NotInPlace as problem:

@@ -37,8 +37,6 @@ from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind, li
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database, may_have_weights
-from ringgossip.storage.incoming.growing import undo_appends
-from ringgossip.storage.incoming.in_place import redo_updates
 from ringgossip.storage.incoming.naming import point_symlink
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.index import manifests, tables
@@ -59,8 +57,7 @@ _SAME_TIME: Final = 2 * 10**9  # nanoseconds
 def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str], None]) -> Restored:
     """Fill the table of stored files from the index and the disk."""
     ask = holdings.index.ask
-    undo_appends(holdings)
-    redo_updates(holdings)
+    receiving.live.recover()
     _finish_renames(holdings)
     history = _restore_copies(holdings, on_problem)
     rows = [row for row in ask(tables.partials) if _is_there(holdings, row)]

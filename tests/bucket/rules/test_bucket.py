@@ -17,7 +17,7 @@ from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, 
 from ringgossip.filters import Filter
 from ringgossip.protocol.catalog.version_choice import Slot, WhenMissing
 from ringgossip.protocol.core import UseBucket
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings

@@ -87,7 +87,7 @@ class ScriptedMirror:
         for name, state in self._files.items():
             is_published = name in self._records and self._records[name].attrs.modified_ns == state.mtime
             done = state if is_published else None
-            self._settling.seen[name] = Seen(state, self._now, scans=0, done=done, preexisting=True)
+            self._settling.restore(name, Seen(state, self._now, scans=0, done=done, preexisting=True))
 
     def _scan(self) -> None:
         if not self._is_running:

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from ringgossip.checkpoints.rules.catalog.recent import Checkpoint
 from ringgossip.checkpoints.rules.following import Candidate, Models
 from ringgossip.content.loading import locate
 from ringgossip.errors import UsageError
-from ringgossip.protocol.status.checkpoints import Checkpoint
 
 
 def models(saves, deleted=None):

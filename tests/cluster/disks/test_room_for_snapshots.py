@@ -14,7 +14,10 @@ from tests.helpers.games import large_games
 from tests.helpers.processes import open_files
 from tests.helpers.waiting import until
 
-HASTY = {"ringgossip.node.overlays.INTERVAL": 0.1, "ringgossip.node.overlays.OVERWRITTEN_SECONDS": 0.0}
+HASTY = {
+    "ringgossip.live.overlay_watch.INTERVAL": 0.1,
+    "ringgossip.live.overlay_watch.OVERWRITTEN_SECONDS": 0.0,
+}
 FULL = HASTY | {"ringgossip.storage.layout.free_bytes": bool}  # one byte; a lambda cannot be pickled
 TIGHT = HASTY | {
     "ringgossip.storage.layout._TIGHT_FRACTION": 0.0,

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from ringgossip.config import DeliverRule, PeerConfig, ShareFolder
+from ringgossip.folders.sharing import watcher
 from ringgossip.folders.writing.folder import DeliveryFolder
 from ringgossip.folders.writing.order import Order
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing import watcher
 from tests.helpers.waiting import until_async
 
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def no_sweeps(monkeypatch):
     """The periodic sweep would repair a path too."""
-    monkeypatch.setattr("ringgossip.node.delivery.destination.SWEEP_SECONDS", 1e6)
+    monkeypatch.setattr("ringgossip.folders.delivery.destination.SWEEP_SECONDS", 1e6)
 
 
 async def deliver_and_stop(a, b):

@@ -8,9 +8,9 @@ import pytest
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.folders.rules.sharing.pacing import SnapshotPacer
 from ringgossip.folders.rules.sharing.settling import ScanFindings, Settling
 from ringgossip.folders.sharing.scanner import Scanner
+from ringgossip.live.rules.pacing import SnapshotPacer
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.published.reading import Evidence
 

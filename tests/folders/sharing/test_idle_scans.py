@@ -9,7 +9,7 @@ import trio
 
 from ringgossip.folders.sharing import listing
 from ringgossip.folders.sharing.tree import IDLE_POLL_INTERVAL
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.folders.sharing.watcher import SharedFolder
 from ringgossip.storage.files import inotify
 from tests.helpers.virtual.game_pairs import PAIR
 from tests.helpers.virtual.machine import Machine

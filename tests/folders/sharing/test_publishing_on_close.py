@@ -8,10 +8,9 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from ringgossip.folders.sharing import scanner
+from ringgossip.folders.sharing import scanner, watcher
 from ringgossip.folders.sharing.tree import Tree
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.sharing import watcher
 from ringgossip.storage.files import inotify
 from ringgossip.storage.files.openers import has_writer
 from tests.helpers.virtual.machine import Machine

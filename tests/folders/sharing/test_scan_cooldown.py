@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from ringgossip.config import ShareFolder
-from ringgossip.node.sharing import scans
+from ringgossip.folders.sharing import scans
 
 
 def test_one_hung_scan_does_not_delay_the_next_but_slow_ones_do(tmp_path, monkeypatch):

@@ -14,12 +14,12 @@ from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_confi
 from ringgossip.content.record import ArtifactKey, VersionAttributes
 from ringgossip.errors import UsageError
 from ringgossip.folders.rules.sharing.settling import Settling
+from ringgossip.folders.sharing import watcher
 from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.node.sharing import watcher
 from tests.helpers.waiting import TIMEOUT, until_async
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]

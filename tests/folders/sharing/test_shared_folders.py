@@ -23,6 +23,7 @@ from ringgossip.events import ArtifactCompleted
 from ringgossip.folders.publishing.publisher import OwnNames, Postponed
 from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.folders.sharing import attempts
+from ringgossip.folders.sharing.names import SharedNames
 from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.folders.sharing.scanning import scan_folder
 from ringgossip.folders.sharing.skipped import MAX_LISTED, Skipped
@@ -32,7 +33,6 @@ from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.live.snapshots.helper import PassVoided
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing.names import SharedNames
 from ringgossip.runtime.store import Store
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.published.reading import PassNotDue, PublishedFile

@@ -26,6 +26,7 @@ from ringgossip.folders.writing.order import (
     Blocked,
     LocalCopy,
     Order,
+    OverUsersFile,
     SourceChanged,
     Unsettled,
     is_independent,
@@ -550,7 +551,9 @@ def test_inbox_knows_after_a_kill_at_any_step_whether_it_delivered(tmp_path: Pat
 def test_model_takes_its_path_from_another_kind(site: Site, model: str, other: str, sidecars) -> None:
     def order(path: str, kind: str, more: Mapping[str, bytes] | None = None) -> Order:
         bundle = more and site.source(f"{path}.sidecars", pack(more), kind)
-        return Order(path, site.source(path, kind.encode(), kind), bundle, replace=True)
+        return Order(
+            path, site.source(path, kind.encode(), kind), bundle, users_file=OverUsersFile(replace=True)
+        )
 
     loser = order(other, "npz", sidecars)
     assert site.fulfil(loser) and site.fulfil(order(model, "models"))

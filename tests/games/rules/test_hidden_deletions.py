@@ -5,9 +5,9 @@ import pytest
 from ringgossip._base.disk_use import DiskUse
 from ringgossip.games.rules.deleted_games import extraction, hidden_deletions
 from ringgossip.live.rules.announcing import only_content_changed
+from ringgossip.live.updates.changed_replicas import Kept, ReplicaFate, judge
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.removal.removal_conditions import Unmet
-from ringgossip.storage.incoming.changed_replicas import Kept, ReplicaFate, judge
 from tests.games.rules.cleanup_holder import ROOMY, Holder
 from tests.helpers.artifacts import Origin, manifest_of
 

@@ -62,6 +62,6 @@ def _has_undecided_files(machine: Machine) -> bool:
     for folder in machine.peer.monitor._shares.observed():
         if any(folder.settling.changes()) or folder.settling.unfinished:
             return True
-        if folder.share.mirror and folder._names.mirror.may_hold_space:
+        if folder.share.mirror and folder.mirror.may_hold_space:
             return True
     return False

@@ -17,7 +17,7 @@ import ringgossip
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
 from ringgossip.errors import PeerGone, SnapshotPostponed, StoreError
-from ringgossip.folders.rules.sharing.pacing import SnapshotPacer
+from ringgossip.live.rules.pacing import SnapshotPacer
 from ringgossip.live.snapshots import source as snapshot_source
 from ringgossip.live.snapshots.cost import Usage, cost_of
 from ringgossip.live.snapshots.helper import SnapshotHelper, SnapshotTaken

@@ -14,7 +14,7 @@ from ringgossip._base import disks
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
 from ringgossip.folders.rules.sharing.settling import Seen
-from ringgossip.folders.sharing import open_handles
+from ringgossip.games.leaving import open_handles
 from ringgossip.storage.files.openers import why_readers_are_unknown
 from tests.helpers.virtual.disks import SmallDisks
 from tests.helpers.virtual.files import labels_in

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from ringgossip.live.updates import in_place
 from ringgossip.runtime.store import Store
 from ringgossip.storage.files.folders import copy_with_times
 from ringgossip.storage.holdings import links
-from ringgossip.storage.incoming import in_place, receiving, spares
+from ringgossip.storage.incoming import receiving, spares
 from tests.helpers.four_versions import DATA, download, follow, replica, version
 from tests.helpers.stores import MIB, read_all
 

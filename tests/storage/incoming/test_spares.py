@@ -398,9 +398,7 @@ def test_crash_keeps_received_files_verified(tmp_path: Path, monkeypatch: pytest
         receiver.receive(FIRST)
         files = receiver.receive(SECOND), *receiver.spares
         signatures = {disk.Signature.of(path.stat()) for path in files}
-        until(
-            lambda: {one for _, one in store._index.ask(tables.hashed)} == signatures, "both to be recorded"
-        )
+        until(lambda: {one for _, one in store.index.ask(tables.hashed)} == signatures, "both to be recorded")
     with Store.open(tmp_path / "data") as store:
         assert reusable_chunks(store, THIRD, 3) == 129 - 3
         assert reusable_chunks(store, changed(THIRD, MIB), 4) == 129 - 2

@@ -40,7 +40,7 @@ def test_manifest_of_a_delta_base_is_kept_while_the_delta_exists(tmp_path: Path)
         assert not manifests.has(database, BASE.root)
 
     with Store.open(tmp_path) as store:
-        store._index.ask(work)
+        store.index.ask(work)
 
 
 def test_only_the_latest_delta_base_of_a_content_is_stored(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_only_the_latest_delta_base_of_a_content_is_stored(tmp_path: Path) -> No
         assert database.execute("SELECT count(*) FROM changes").fetchone() == (1,)
 
     with Store.open(tmp_path) as store:
-        store._index.ask(work)
+        store.index.ask(work)
 
 
 @pytest.mark.slow
@@ -87,7 +87,7 @@ def test_chunks_are_found_whatever_versions_come_and_go(tmp_path: Path) -> None:
             assert database.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,)
 
     with Store.open(tmp_path) as store:
-        store._index.ask(work)
+        store.index.ask(work)
 
 
 def test_a_version_with_one_new_chunk_adds_one_row(tmp_path: Path) -> None:
@@ -100,9 +100,9 @@ def test_a_version_with_one_new_chunk_adds_one_row(tmp_path: Path) -> None:
 
     with Store.open(tmp_path) as store:
         first = Manifest(3000 * 4096, 4096, hashes)
-        assert store._index.ask(lambda database: rows(database, first)) == 3000
+        assert store.index.ask(lambda database: rows(database, first)) == 3000
         second = Manifest(3000 * 4096, 4096, hashes[: 32 * 1500] + bytes(32) + hashes[32 * 1501 :])
-        assert store._index.ask(lambda database: rows(database, second)) == 3001
+        assert store.index.ask(lambda database: rows(database, second)) == 3001
 
 
 def test_small_manifests_stay_within_the_cache_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +126,7 @@ def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_
         holdings = store._holdings
         large = Manifest(2500 * 4096, 4096, b"".join(map(hash_bytes, chunks)))
         root = large.root
-        store._index.ask(partial(manifests.put, manifest=large))
+        store.index.ask(partial(manifests.put, manifest=large))
         holdings.manifests.put(large)
         holdings.manifests.put(OTHER)
         assert holdings.manifests.cached(root) is large, "it is in memory anyway"
@@ -139,7 +139,7 @@ def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_
 def test_small_stored_manifest_is_loaded_once_for_all_its_chunks(tmp_path) -> None:
     with Store.open(tmp_path) as store:
         cache = store._holdings.manifests
-        store._index.ask(partial(manifests.put, manifest=BASE))
+        store.index.ask(partial(manifests.put, manifest=BASE))
         assert cache.has_chunk(BASE.root, 1, BASE.chunk_hash(1))
         assert cache.cached(BASE.root) == BASE
         assert not cache.has_chunk(OTHER.root, 1, OTHER.chunk_hash(1))
@@ -175,7 +175,7 @@ def test_spans_of_a_large_content_are_found_by_a_sample_of_its_hashes(tmp_path) 
     with Store.open(tmp_path) as store:
         store._holdings.manifests.store(first)
         store._holdings.manifests.store(second, first.root)
-        store._index.ask(work)
+        store.index.ask(work)
 
 
 def test_fully_indexed_large_content_is_still_found_and_dropped(tmp_path, monkeypatch) -> None:
@@ -192,15 +192,15 @@ def test_fully_indexed_large_content_is_still_found_and_dropped(tmp_path, monkey
         assert database.execute("SELECT count(*) FROM chunk_pages").fetchone() == (0,)
 
     with Store.open(tmp_path) as store:
-        store._index.ask(work)
+        store.index.ask(work)
 
 
 def test_a_manifest_with_the_same_page_twice_can_be_dropped(tmp_path) -> None:
     zeros = Manifest(2048 * 4096, 4096, hash_bytes(bytes(4096)) * 2048)
     with Store.open(tmp_path) as store:
         store._holdings.manifests.store(zeros)
-        store._index.ask(partial(manifests.drop, root=zeros.root))
-        assert not store._index.ask(partial(manifests.has, root=zeros.root))
+        store.index.ask(partial(manifests.drop, root=zeros.root))
+        assert not store.index.ask(partial(manifests.has, root=zeros.root))
 
 
 @pytest.mark.parametrize("seed", seed_cases(4, in_gate=2))
@@ -232,7 +232,7 @@ def test_delta_chains_restore_every_version_under_random_drops(tmp_path, monkeyp
             assert database.execute(f"SELECT count(*) FROM {table}").fetchone() == (0,)
 
     with Store.open(tmp_path) as store:
-        store._index.ask(work)
+        store.index.ask(work)
 
 
 def test_large_manifest_is_stored_as_a_delta_and_sets_format_2(tmp_path) -> None:
@@ -243,22 +243,22 @@ def test_large_manifest_is_stored_as_a_delta_and_sets_format_2(tmp_path) -> None
     second = Manifest(count * 4096, 4096, hashes)
 
     def ask(query):
-        return store._index.ask(lambda database: database.execute(query).fetchall())
+        return store.index.ask(lambda database: database.execute(query).fetchall())
 
     with Store.open(tmp_path) as store:
         store._holdings.manifests.store(first)
         store._holdings.manifests.store(second, first.root)
         assert ask("SELECT sum(length(data)) FROM pages")[0][0] < 1.02 * len(hashes)
         ask("UPDATE page_chains SET base = page WHERE base = 1")
-        assert store._index.ask(partial(manifests.get, root=second.root)).root != second.root
+        assert store.index.ask(partial(manifests.get, root=second.root)).root != second.root
     with Store.open(tmp_path) as store:
-        assert not store._index.born
+        assert not store.index.born
 
 
 def test_storing_a_large_manifest_on_a_full_disk_raises_no_room(tmp_path) -> None:
     count = manifests.SPARSE_FROM
     with Store.open(tmp_path) as store:
-        store._index.ask(lambda database: database.execute("PRAGMA max_page_count=100").fetchall())
+        store.index.ask(lambda database: database.execute("PRAGMA max_page_count=100").fetchall())
         with pytest.raises(NoRoom):
             store._holdings.manifests.store(
                 Manifest(count * 4096, 4096, random.Random(6).randbytes(32 * count))
@@ -273,7 +273,7 @@ def test_author_and_receiver_store_the_next_version_of_a_database_as_deltas(tmp_
 
     def deltas(store):
         query = "SELECT count(*) FROM page_chains WHERE base IS NOT NULL"
-        return store._index.ask(lambda database: database.execute(query).fetchone()[0])
+        return store.index.ask(lambda database: database.execute(query).fetchone()[0])
 
     with Store.open(tmp_path / "author") as author, Store.open(tmp_path / "receiver") as receiver:
         base = b""

@@ -85,8 +85,8 @@ def test_inodes_of_64_bits_are_remembered(tmp_path: Path) -> None:
     record = record_of(manifest_of(b"12345"))
     with Store.open(tmp_path) as store:
         row = tables.HoldingRow(record, "replica", "there", signature, False)
-        store._index.ask(lambda database: tables.put_holding(database, row))
-        assert store._index.ask(lambda database: list(tables.holdings(database))) == [row]
+        store.index.ask(lambda database: tables.put_holding(database, row))
+        assert store.index.ask(lambda database: list(tables.holdings(database))) == [row]
     assert Signature.unpack(signature.pack()) == signature
 
 

@@ -35,7 +35,7 @@ def test_restart_hashes_no_unchanged_file(tmp_path: Path, files: int) -> None:
                 tables.put_holding(database, row)
                 tables.put_source(database, "models", row.path, source)
 
-        store._index.ask(write)
+        store.index.ask(write)
     with Store.open(tmp_path / "data") as store:
         assert len(store.restored.holdings) == files
         for manifest, row, _ in rows[:: files // 1000]:

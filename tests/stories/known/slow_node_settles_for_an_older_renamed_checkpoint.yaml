@@ -2,7 +2,7 @@
 # guarantee: a slow node still gets checkpoints
 # fault: slow_served: expiry cancelled every download of a series
 # cause: the mirror takes the older, renamed file for the successor of the deleted step-11. The slow node has
-#   that file, so `protocol/replicas/history/expired_downloads.py` stops its download. `rollback` brings step-11 back.
+#   that file, so `checkpoints/rules/copies/expired_downloads.py` stops its download. `rollback` brings step-11 back.
 peers:
   - {name: a, retention: [{kind: models, match: step-*, newest: 1, authors: all}], share: [{kind: models, match: izxk/*, mirror: true, commits: true}, {kind: models, mirror: true}]}
   - {name: b}

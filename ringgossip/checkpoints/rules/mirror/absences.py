@@ -18,11 +18,11 @@ from typing import Final
 from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.rules.mirror.replacing import Replacement
 from ringgossip.checkpoints.rules.mirror.save import Save
+from ringgossip.checkpoints.rules.tombstones import is_abandoned, is_protected
 from ringgossip.config import ShareFolder
 from ringgossip.content.order import is_mirrored, pattern_of
 from ringgossip.content.record import Record, publication_of
 from ringgossip.folders.rules.sharing.settling import Settling
-from ringgossip.folders.rules.tombstones import is_abandoned, is_protected
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 

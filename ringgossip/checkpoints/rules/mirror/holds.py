@@ -58,7 +58,7 @@ class Holds:
         """Return what is wrong with a file that holds others; "" while its writer may still go on."""
         if name in self._settling.unfinished_models:
             return "part of an unfinished model" if self._settling.is_abandoned(name) else ""
-        return "truncated" if self._changes.has_settled(name, now) else ""
+        return "truncated" if self._changes.has_settled(self._settling.file(name), now) else ""
 
     def _rest_of_step(self, name: str, save: Save) -> list[str]:
         """Return the unsent files of a save that are in the step or folder of an unfinished model's file."""

@@ -37,6 +37,12 @@ from ringgossip.checkpoints.rules.mirror.mirror_report import NAMED, NOT_OURS, O
 from ringgossip.checkpoints.rules.mirror.own_copies import OwnCopies, lacks_room_for_a_save
 from ringgossip.checkpoints.rules.mirror.replacing import Replacement, ReplacementState
 from ringgossip.checkpoints.rules.mirror.save import Save
+from ringgossip.checkpoints.rules.tombstones import (
+    Replaced,
+    is_owed_to_an_inbox,
+    is_protected,
+    tombstone_attrs,
+)
 from ringgossip.config import ShareFolder
 from ringgossip.content.named_paths import is_within
 from ringgossip.content.order import folders_above, mirror_series
@@ -44,7 +50,6 @@ from ringgossip.content.parts import may_be_model
 from ringgossip.content.record import ArtifactKey, Record, VersionAttributes
 from ringgossip.content.saves import MAX_NAMED
 from ringgossip.folders.rules.sharing.settling import Settling
-from ringgossip.folders.rules.tombstones import Replaced, is_owed_to_an_inbox, is_protected, tombstone_attrs
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 

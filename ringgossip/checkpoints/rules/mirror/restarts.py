@@ -7,8 +7,9 @@ gaps between mtimes, and the files that earlier saves usually had (`expected_fil
 
 import math
 from collections.abc import Mapping
+from functools import partial
 
-from ringgossip.checkpoints.rules.mirror.changes import FileChanges
+from ringgossip.checkpoints.rules.mirror.changes import FileChanges, shape_in
 from ringgossip.checkpoints.rules.mirror.expected_files import Shape, total
 from ringgossip.checkpoints.rules.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.checkpoints.rules.mirror.save_examples import Learner
@@ -21,6 +22,7 @@ class EarlierSaves:
 
     def __init__(self, settling: Settling, changes: FileChanges, unsent: Unsent, learner: Learner) -> None:
         self._settling = settling
+        self._shape = partial(shape_in, settling.scanner)
         self._settle = settling.share.settle_seconds
         self._changes = changes
         self._unsent = unsent
@@ -39,7 +41,7 @@ class EarlierSaves:
         self._learner.read_catalog()
         self._learner.expect_records()  # Read them again later: some may not have arrived yet.
         for together in self._saves_among(names):
-            files = {name: self._changes.shape([name]) for name in together if seen[name].done is None}
+            files = {name: self._shape([name]) for name in together if seen[name].done is None}
             sent = {name: Shape() for name in together if name not in files}  # by the last run of the peer
             self._unsent.saves |= dict.fromkeys(files, Save(files=files, sent=sent, is_preexisting=True))
 
@@ -51,9 +53,9 @@ class EarlierSaves:
         """
         saves: list[list[str]] = []
         for later in by_quiet_moments({name: self._settling.modified(name) for name in names}, self._settle):
-            shape = self._changes.shape(saves[-1] if saves else ())
+            shape = self._shape(saves[-1] if saves else ())
             lacking = (self._expected.missing_from(shape)).keys()
-            patterns = self._changes.shape(later).keys()
+            patterns = self._shape(later).keys()
             # The later files supply a missing pattern, and repeat none of which the save already has enough.
             supplied, repeated = patterns & lacking, patterns & shape.keys()
             if supplied and repeated <= lacking:

@@ -19,7 +19,7 @@ from ringgossip._base.text import names_text, quoted
 from ringgossip.checkpoints.rules.mirror.expected_files import ExpectedFiles, shape_of
 from ringgossip.content.chunks import hash_chunks
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.order import numbers, pattern_of
+from ringgossip.content.order import numbers, pattern_of, position
 from ringgossip.content.parts import is_thinner, without_notes
 from ringgossip.content.record import Record
 from ringgossip.content.saves import partners_of
@@ -225,3 +225,22 @@ def _lacking(last: list[Record], earlier: list[list[Record]]) -> str:
     # A folder that was published whole has one name, so compare the files inside it with earlier ones.
     alike = (old for files in reversed(earlier) for old in files if pattern_of(old.name) in shape)
     return next((f"files of {old.name}" for old in alike if any(is_thinner(new, old) for new in last)), "")
+
+
+def supersedes(later: Record, lost: Record) -> bool:
+    """Return whether a trainer can resume from `later` instead. Another shard of its step will not do."""
+    if lost.kind != "models" or is_thinner(later, lost) or position(later) < position(lost):
+        return False
+    if pattern_of(later.name) != pattern_of(lost.name) or numbers(later.name) <= numbers(lost.name):
+        return False
+    # Another file that was written at the same time may be the next rank's.
+    if later.origin == lost.origin:
+        return later.attrs.published_at > lost.attrs.published_at
+    return later.attrs.saved_at > lost.attrs.published_at
+
+
+def is_of_the_save_before(earlier: Record, lost: Record) -> bool:
+    """Return whether a replacement trainer can resume from `earlier`, if any of the next save is lost."""
+    if lost.kind != "models" or pattern_of(earlier.name) != pattern_of(lost.name):
+        return False
+    return numbers(earlier.name) < numbers(lost.name) and earlier.attrs.published_at < lost.attrs.published_at

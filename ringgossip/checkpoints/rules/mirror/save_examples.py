@@ -6,8 +6,9 @@ observed none, so it reconstructs them from the catalog.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
-from ringgossip.checkpoints.rules.mirror.changes import FileChanges
+from ringgossip.checkpoints.rules.mirror.changes import FileChanges, shape_in
 from ringgossip.checkpoints.rules.mirror.expected_files import ExpectedFiles
 from ringgossip.checkpoints.rules.mirror.save import LONGEST_WAIT, Save, by_quiet_moments
 from ringgossip.checkpoints.rules.mirror.unsent import Unsent
@@ -28,6 +29,7 @@ class Learner:
         node: str,
     ) -> None:
         self._settling = settling
+        self._shape = partial(shape_in, settling.scanner)
         self._settle = settling.share.settle_seconds
         self._changes = changes
         self._unsent = unsent
@@ -82,7 +84,7 @@ class Learner:
         # A machine that joins a job thus expects the files that the job's other machines have in common.
         for authors in ([by_author.pop(self._node, {})], list(by_author.values())):
             saves = (names for times in authors for names in by_quiet_moments(times, self._settle))
-            shapes = [self._changes.shape(names) for names in saves]
+            shapes = [self._shape(names) for names in saves]
             # `ExpectedFiles` takes a single smaller save among several larger ones for an interrupted one.
             # Rank 0 may have many saves with extra files, and rank 1 just one without, so it would expect the
             # extra files from us. To prevent that, count each distinct shape once.

@@ -21,9 +21,9 @@ Each scan passes through these modules, which work on the state in `unsent.py`:
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import filterfalse
+from functools import partial
 
-from ringgossip.checkpoints.rules.mirror.changes import FileChanges
+from ringgossip.checkpoints.rules.mirror.changes import FileChanges, shape_in
 from ringgossip.checkpoints.rules.mirror.expected_files import Shape, total
 from ringgossip.checkpoints.rules.mirror.holds import Holds
 from ringgossip.checkpoints.rules.mirror.restarts import EarlierSaves
@@ -45,8 +45,9 @@ class Saves:
         self, settling: Settling, listed: Callable[[], Iterable[Record]] = tuple, node: str = ""
     ) -> None:
         self._settling = settling
+        self._shape = partial(shape_in, settling.scanner)
         self._settle = settling.share.settle_seconds
-        self._changes = changes = FileChanges(settling)
+        self._changes = changes = FileChanges(settling.share)
         self._unsent = unsent = Unsent(settling)
         self._learner = learner = Learner(settling, changes, unsent, listed, node)
         self._expected = learner.expected
@@ -82,7 +83,8 @@ class Saves:
         """Process one scan, and return the batches to publish now.
 
         `ready` are the files that `Settling` considers finished, each on its own. One that is part of a save
-        is sent with that save instead, which may be sooner or later. See `FileChanges` for `examined`.
+        is sent with that save instead, which may be sooner or later. A partial scan has `examined` only
+        some names.
         """
         self._observe(now, examined)
         self._unfinished_models = list(
@@ -97,19 +99,21 @@ class Saves:
 
     def _observe(self, now: float, examined: Iterable[str] | None) -> None:
         """Classify the changes of the last scan, and assign each written file to a save."""
-        changes, scanner = self._changes, self._settling.scanner
+        changes, scanner, seen = self._changes, self._settling.scanner, self._settling.seen
+        names = [*seen, *changes.states] if examined is None else examined
+        states = {name: seen[name].signature if name in seen else None for name in names}
         # `gone` maps each deleted name to its `ChangeHistory`, which shows for example that it was restless.
-        changed, preexisting, gone = changes.scanned(now, examined)
+        changed, new, gone = changes.scanned(states, scanner.being_written, now)
         # We did not see the files from before the start being written, so they are grouped by their mtimes.
-        self._earlier.reconstruct(preexisting)
-        changed = [name for name in changed if not self._settling.seen[name].preexisting]
+        self._earlier.reconstruct([name for name in new if seen[name].preexisting])
+        changed = [name for name in changed if not seen[name].preexisting]
         undecided = [name for name in dict.fromkeys([*changed, *self._unsent.saves]) if name not in gone]
-        changes.recognise_logs(undecided, now)
+        changes.recognise_logs(map(self._settling.file, undecided), now)
         # `deliver:` has put a file here. Its author's records can show what is usual.
         if any(name in scanner.deliveries for name in undecided):
             self._learner.expect_records()  # Another trainer is at work, and this one may take over.
         # Logs, databases and delivered files belong to no save.
-        saved = list(filterfalse(changes.goes_alone, changed))
+        saved = [name for name in changed if not changes.goes_alone(self._settling.file(name))]
         restless = [name for name in saved if changes.histories[name].is_restless]
         written = [name for name in saved if not changes.histories[name].is_restless]
         # A restless file is tracked with the current save, but is none of the `files` that form its shape.
@@ -132,7 +136,7 @@ class Saves:
         A file may turn out to be a log, or restless, only after it was added to a save. It is taken out.
         """
         for name, save in list(self._unsent.saves.items()):
-            if name in gone or self._changes.goes_alone(name):
+            if name in gone or self._changes.goes_alone(self._settling.file(name)):
                 del self._unsent.saves[name]
                 save.files.pop(name, None)
                 continue
@@ -154,7 +158,7 @@ class Saves:
 
     def _add(self, written: list[str], now: float) -> None:
         """Add changes to the current save, or begin the next."""
-        shapes = {name: self._changes.shape([name]) for name in written}
+        shapes = {name: self._shape([name]) for name in written}
         if now >= self.current.changed_at + self._settle and self._adds_to_unfinished_model(written):
             # Its pauses may be of any length, and must not make it overdue.
             self.current.began_at = self._unsent.released_at = now

@@ -20,12 +20,14 @@ A drain shortens these waits. `settling.flushed_at` is when a drain last asked f
 
 import math
 from collections.abc import Collection, Iterable
+from functools import partial
 from itertools import chain, filterfalse
 from posixpath import dirname
 from typing import Final
 
 from ringgossip._base.text import names_text
-from ringgossip.checkpoints.rules.mirror.changes import FileChanges
+from ringgossip.checkpoints.rules.copies.previews import PREVIEW_FROM
+from ringgossip.checkpoints.rules.mirror.changes import FileChanges, shape_in
 from ringgossip.checkpoints.rules.mirror.expected_files import ExpectedFiles, Shape, total
 from ringgossip.checkpoints.rules.mirror.save import LONGEST_WAIT, Save, by_checkpoint
 from ringgossip.checkpoints.rules.mirror.unsent import Unsent
@@ -35,8 +37,6 @@ from ringgossip.content.shards import shard_set
 from ringgossip.folders.rules.sharing.early import QUIET_SECONDS
 from ringgossip.folders.rules.sharing.saves import SaveBatch
 from ringgossip.folders.rules.sharing.settling import Settling
-from ringgossip.protocol.previews import PREVIEW_FROM
-from ringgossip.storage.published.reading import Reading
 
 _MAX_LOG_BYTES: Final = 64 << 20  # A log is copied for each save. A larger one waits until it settles.
 _MAX_SENT: Final = 10_000  # files that are remembered of a save that never ends
@@ -49,6 +49,7 @@ class Schedule:
         self, settling: Settling, changes: FileChanges, unsent: Unsent, expected: ExpectedFiles
     ) -> None:
         self._settling = settling
+        self._shape = partial(shape_in, settling.scanner)
         self._settle = settling.share.settle_seconds
         self._changes = changes
         self._unsent = unsent
@@ -80,7 +81,7 @@ class Schedule:
         for batch in batches:
             for name in batch.names:
                 # The file may not have settled, so declare its present state finished to the store.
-                settling.seen[name].take_as_finished()
+                settling.take_as_finished(name)
                 # A file that every save overwrites must not add up rewrites until it counts as restless.
                 self._changes.histories[name].rewrites = 0
         parts = (part for batch in batches for part in by_checkpoint(batch))
@@ -99,7 +100,9 @@ class Schedule:
         if seen.busy or now < seen.since + max(QUIET_SECONDS, seen.signature.tick / 1e9):
             return False
         # A wrong guess costs only bandwidth, so the lack of a writer counts whatever the entry's settings.
-        return name in self._settling.scanner.without_writer or self._changes.is_closed(name)
+        return name in self._settling.scanner.without_writer or self._changes.is_closed(
+            self._settling.file(name)
+        )
 
     def _may_get_files(self, name: str) -> bool:
         """Return whether a name is a folder that lacks its last file, or whose save lacks a usual one."""
@@ -127,7 +130,8 @@ class Schedule:
             if save.is_preexisting or self._unsent.was_refused(name):
                 saves.setdefault(save if save.is_preexisting else Save(), []).append(name)
         # A file that is still open and seems half written delays its save, for up to a minute.
-        paused = filter(self._changes.has_paused_writer, chain.from_iterable(saves.values()))
+        files = map(self._settling.file, chain.from_iterable(saves.values()))
+        paused = (file.name for file in files if self._changes.has_paused_writer(file))
         finished = set(ready) - {
             name for name in paused if now < self._settling.seen[name].since + LONGEST_WAIT
         }
@@ -195,9 +199,9 @@ class Schedule:
                 steps.setdefault(step, []).append(name)
         for names in steps.values():
             changed_at = max(self._settling.seen[name].since for name in names)
-            is_closed = now >= changed_at + QUIET_SECONDS and all(map(changes.is_closed, names))
-            if is_closed and not self._expected.doubt(changes.shape(names)) and self._may_try(names, now):
-                files = {name: changes.shape([name]) for name in names}
+            is_closed = now >= changed_at + QUIET_SECONDS and self._are_closed(names)
+            if is_closed and not self._expected.doubt(self._shape(names)) and self._may_try(names, now):
+                files = {name: self._shape([name]) for name in names}
                 save = Save(began_at=changed_at, changed_at=changed_at, files=files)
                 unsent.saves |= dict.fromkeys(names, save)
                 self._note_sent(save, names, now, is_overdue=False)
@@ -228,7 +232,7 @@ class Schedule:
         due = [name for name in sorted(logs) if settling.may_try(name, now)]
         small = [name for name in due if settling.seen[name].signature.size <= _MAX_LOG_BYTES]
         for name in small:
-            settling.seen[name].reading = Reading(as_far_as_written=True)
+            settling.take_as_far_as_written(name)
         return small
 
     def _why_waiting(self, due: list[str], now: float) -> str:
@@ -238,7 +242,7 @@ class Schedule:
             return "it is being written"
         if quiet >= LONGEST_WAIT:
             return ""
-        if paused := [name for name in due if self._changes.has_paused_writer(name)]:
+        if paused := [name for name in due if self._changes.has_paused_writer(self._settling.file(name))]:
             return f"{names_text(paused)} is still open for writing"
         shape = self._unsent.current.shape
         is_flushed = self._settling.flushed_at >= self._unsent.current.began_at
@@ -250,7 +254,7 @@ class Schedule:
     def _is_complete(self, due: list[str], now: float) -> bool:
         """Return whether the due files are closed, and complete the current save or one of their own."""
         save = self._unsent.current
-        if now - save.changed_at < QUIET_SECONDS or not all(map(self._changes.is_closed, due)):
+        if now - save.changed_at < QUIET_SECONDS or not self._are_closed(due):
             return False
         files = self._saved_again(due) or save.files
         shape = total(files.values())
@@ -301,16 +305,18 @@ class Schedule:
 
         def is_finished(name: str) -> bool:
             quiet = now - seen[name].since
-            return quiet >= self._settle or (quiet >= QUIET_SECONDS and self._changes.is_closed(name))
+            return quiet >= self._settle or (
+                quiet >= QUIET_SECONDS and self._changes.is_closed(self._settling.file(name))
+            )
 
         finished = list(filter(is_finished, due))
-        awaited = self._expected.expected_with(self._changes.shape(set(due).difference(finished)))
+        awaited = self._expected.expected_with(self._shape(set(due).difference(finished)))
         awaited |= self._shape_awaiting_a_file(due, now)
         writing = set(due).difference(finished)
         for shards in set(filter(None, map(shard_set, due))):
             if any(shard_set(name) == shards or shards.may_be_index(name) for name in writing):
                 finished = [name for name in finished if dirname(name) != dirname(shards.stem)]
-        return [name for name in finished if awaited.keys().isdisjoint(self._changes.shape([name]))]
+        return [name for name in finished if awaited.keys().isdisjoint(self._shape([name]))]
 
     def _shape_awaiting_a_file(self, due: list[str], now: float) -> Shape:
         """Return the usual shape of a save whose next file has yet to appear; else an empty shape.
@@ -319,12 +325,12 @@ class Schedule:
         wait then. They stop waiting if the program seems to have changed its layout: it writes more of them
         than usual, or adds none for a minute.
         """
-        unsent = self._changes.shape(due)  # say, a model and an unrelated plot
+        unsent = self._shape(due)  # say, a model and an unrelated plot
         lacking = self._expected.missing_from(unsent)  # the optimizer
         expected = self._expected.expected_with(lacking)  # the model and the optimizer, but not the plot
-        written = [name for name in due if not expected.keys().isdisjoint(self._changes.shape([name]))]
+        written = [name for name in due if not expected.keys().isdisjoint(self._shape([name]))]
         begun_at = max((self._settling.seen[name].changed_at for name in written), default=-math.inf)
-        if now < begun_at + LONGEST_WAIT and self._changes.shape(written) <= expected:
+        if now < begun_at + LONGEST_WAIT and self._shape(written) <= expected:
             return expected
         return Shape()
 
@@ -337,15 +343,20 @@ class Schedule:
         # first, or a log that grows inside it would have the whole folder copied each time. The folders go
         # together, since they may be the model and the optimizer of one save.
         unsettled = {
-            name for name in names if name.endswith("/") and not self._changes.has_settled(name, now)
+            name
+            for name in names
+            if name.endswith("/") and not self._changes.has_settled(self._settling.file(name), now)
         }
-        if not all(map(self._changes.is_marked, unsettled)):
+        if not all(self._settling.file(name).is_marked for name in unsettled):
             names = [name for name in names if name not in unsettled]
         quiet = now - max((self._settling.seen[name].since for name in names), default=now)
-        is_closed = quiet >= QUIET_SECONDS and all(map(self._changes.is_closed, names))
+        is_closed = quiet >= QUIET_SECONDS and self._are_closed(names)
         is_due = (
             now >= self._restless_sent_at + self._settle or self._settling.flushed_at > self._restless_sent_at
         )
         if names and is_due and (is_closed or quiet >= self._settle) and self._may_try(names, now):
             self._restless_sent_at = now
             yield SaveBatch(self._settling.in_order(names, self._changes.states))
+
+    def _are_closed(self, names: Iterable[str]) -> bool:
+        return all(map(self._changes.is_closed, map(self._settling.file, names)))

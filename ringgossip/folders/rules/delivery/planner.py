@@ -4,20 +4,23 @@
 (`DeliveredPath`) that notes what was put into it: a copy of a replica, or a symlink to one.
 
 Say that version 8 of `model.pt` arrives, which marks its slot as dirty. A driver takes the slot with `begin`,
-calls `decide`, carries that out, and calls `checked`. `node/delivery/` does so with real files, and the
+calls `decide`, carries that out, and calls `checked`. `folders/delivery/` does so with real files, and the
 simulator without any. Only the driver changes the entries; nothing else here outlives a restart.
 
 Normally the slot gets the latest version of any author that can still be fetched. These modules amend that:
 
-    saves.py      `model.pt` waits for the `optimizer.pt` that was written with it
-    sidecars.py   it waits briefly for its `model.pt.sha256`
+    sidecars.py   `model.pt` waits briefly for its `model.pt.sha256`
     pointers.py   `latest.txt` waits for the model that it names, which then stays
     renames.py    the old path of a renamed file stays until the new one is delivered
     collisions.py two workers' files of one name get a path each
+    order.py      `_SUCCESS` waits for the parts that were finished before it
+
+So do the `parts.py` that come from `checkpoints/rules/delivery/` and `games/rules/delivery/`:
+
+    saves.py      `model.pt` waits for the `optimizer.pt` that was written with it
+    inbox.py      `step-5.pt` arrives and stays, although its trainer has deleted it
     replaced.py   a lost machine's games keep their path, and a new file of that name gets another
     twins.py      a file that a worker publishes again under a new name is delivered once
-    order.py      `_SUCCESS` waits for the parts that were finished before it
-    inbox.py      `step-5.pt` arrives and stays, although its trainer has deleted it
 
 In two cases a file that a program removes is not delivered again. In an *inbox*, a rule with `once`, the
 program takes the files away. In a folder that this node also mirrors, the file's entry gets `is_away`.
@@ -40,16 +43,12 @@ from ringgossip.content.record import ArtifactKey, Record, is_executable
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.folders.rules.delivery.collisions import Collisions
 from ringgossip.folders.rules.delivery.dirty_slots import DirtySlots
-from ringgossip.folders.rules.delivery.inbox import Inbox
 from ringgossip.folders.rules.delivery.links import link_would_run_ahead, may_link, stays_a_link
 from ringgossip.folders.rules.delivery.order import DeliveryOrder
+from ringgossip.folders.rules.delivery.parts import ListingOf, PlannerParts, Swap
 from ringgossip.folders.rules.delivery.pointers import PointerDeliveries
 from ringgossip.folders.rules.delivery.renames import Renames
-from ringgossip.folders.rules.delivery.replaced import ReplacedFiles
-from ringgossip.folders.rules.delivery.saves import SaveDeliveries, Swap
-from ringgossip.folders.rules.delivery.scored_folders import ListingOf, ScoredFolders
 from ringgossip.folders.rules.delivery.sidecars import SidecarDeliveries
-from ringgossip.folders.rules.delivery.twins import Twins
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, DeliveredPath, Entries
 from ringgossip.protocol.catalog.pointer_rules import first_usable
@@ -85,6 +84,7 @@ class Planner:
     def __init__(
         self,
         query: Queries,
+        parts: PlannerParts,
         all_: Callable[[], Iterable[Planner]],
         wake: Callable[[], None] = lambda: None,
         listing_of: ListingOf = lambda _: None,
@@ -98,10 +98,10 @@ class Planner:
         self._all = all_
         self._wake = wake
         self.listing_of = listing_of
-        self._scored = ScoredFolders(query, listing_of, self.entry)
+        self._scored = parts.scored_folders(query, listing_of, self.entry)
         self._collisions = Collisions(query, self.entry)
-        self._twins = Twins(query, self.entry)
-        self.replaced = ReplacedFiles(self)
+        self._twins = parts.twins(query, self.entry)
+        self.replaced = parts.replaced(self)
         self.rules: Sequence[DeliverRule] = ()
         self.shared_kinds: Container[str] = ()  # those that this node publishes from this very folder
         self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
@@ -117,8 +117,8 @@ class Planner:
         self._pointers: PointerDeliveries = PointerDeliveries(
             self, lambda: (other._pointers for other in all_())
         )
-        self._saves = SaveDeliveries(self)
-        self.inbox = Inbox(self)
+        self._saves = parts.saves(self)
+        self.inbox = parts.inbox(self)
         self._order = DeliveryOrder(self)
         self._sidecars = SidecarDeliveries(self)
         self._renames: Renames = Renames(self, lambda: (other._renames for other in all_()))

@@ -296,7 +296,7 @@ class ShareRecords:
         if record is None or record.root != source.root or record.attrs.renamed:
             return
         if self.adopt_if_published(name, source, signature.mtime, serves):
-            settling.seen.setdefault(name, Seen(signature, now, done=signature, content=self.as_target(name)))
+            settling.restore(name, Seen(signature, now, done=signature, content=self.as_target(name)))
 
     def first_scan(
         self,
@@ -333,7 +333,7 @@ class ShareRecords:
             seen = Seen(signature, now, scans=0, done=signature if name in done else None, preexisting=True)
             if name in done and not self._share.as_:
                 seen.content = self.as_target(name)
-            settling.seen.setdefault(name, seen)
+            settling.restore(name, seen)
             if self._share.kind == "models" and name not in done:
                 self._mtimes[name] = settling.scanner.modified(name, signature)
 

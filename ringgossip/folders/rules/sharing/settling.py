@@ -16,7 +16,10 @@ file is then *in doubt*: it is hashed again when it stops changing, and when its
 
 A drain flushes each folder: changed files then wait for neither a pacer nor a retry delay.
 
-In a mirror, `mirror/saves.py` decides instead about the files that belong to a save.
+In a mirror, `checkpoints/rules/mirror/saves.py` decides instead about the files that belong to a save.
+
+The state of a file changes in two places: here with each scan, and in `folders/sharing/` with each attempt to
+publish it. Other packages read it, and ask for a change through the methods of `Settling`.
 """
 
 import math
@@ -33,9 +36,9 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import Position, pattern_of, position_at
 from ringgossip.content.pointers import Target
 from ringgossip.folders.rules.sharing.early import Change, Completeness, EarlyFinish
-from ringgossip.folders.rules.sharing.pacing import SnapshotPacer
 from ringgossip.folders.rules.sharing.renames import Renames
 from ringgossip.kinds import KINDS
+from ringgossip.live.rules.pacing import SnapshotPacer
 from ringgossip.storage.published.reading import AS_IT_IS, Evidence, Reading
 
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
@@ -99,12 +102,6 @@ class Seen:
     def __post_init__(self) -> None:
         self.changed_at = self.first_found = self.since
 
-    def take_as_finished(self) -> None:
-        """Have its next publication read the state that the last scan found."""
-        state = self.signature.size, self.signature.mtime
-        self.reading = self.reading._replace(finished=state, as_far_as_written=False)
-        self.unsettled_since = math.inf
-
     def may_hide_a_write(self, signature: Signature, read_at: float) -> bool:
         """Return whether a database may have been written after `read_at` without changing its signature.
 
@@ -151,6 +148,24 @@ class Seen:
     def is_in_doubt(self) -> bool:
         """Whether to read it again even with the same signature: it may differ, or may be finished by now."""
         return self.is_growing or self.evidence in (Evidence.SAMPLES, Evidence.TIMES)
+
+
+class ScannedFile(NamedTuple):
+    """One file at one moment, as a value for the rules of mirrors. See `Seen` and `ScanFindings`."""
+
+    name: str
+    signature: Signature
+    since: float
+    done: Signature | None
+    is_marked: bool
+    has_writer: bool
+    has_no_writer: bool  # Neither is true if the kernel cannot say.
+    awaits_writer: bool
+    may_be_log: bool
+    is_database: bool
+    # It has changed only by a delivery, or because files inside it were deleted. For example, the trainer
+    # verl deletes `actor/` from an older checkpoint folder in each save.
+    is_delivered_or_pruned: bool
 
 
 class Pruning(NamedTuple):
@@ -208,7 +223,8 @@ class Settling:
     """Follows the files of one `share:` entry from scan to scan."""
 
     def __init__(self, share: ShareFolder, scanner: ScanFindings) -> None:
-        self.seen: dict[str, Seen] = {}
+        self._seen: dict[str, Seen] = {}
+        self.seen: Mapping[str, Seen] = self._seen  # Only this package changes a `Seen`.
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self._new_file_at = -math.inf  # the last scan that found a file that a program had just made
         self.secrets: dict[str, str] = {}  # the same, for tokens and keys, which are meant to stay
@@ -244,7 +260,7 @@ class Settling:
 
     def forget_idle(self) -> None:
         """Forget every file that is not being published, so that the next scan finds it anew."""
-        self.seen = {name: seen for name, seen in self.seen.items() if seen.busy}
+        self.seen = self._seen = {name: seen for name, seen in self.seen.items() if seen.busy}
         self._pending = dict(self.seen)
 
     def try_again(self, name: str) -> None:
@@ -252,6 +268,67 @@ class Settling:
         if name in self.seen:
             self.seen[name].done = None
             self._pending[name] = self.seen[name]
+
+    def judge_again(self, name: str, *, is_preexisting: bool) -> None:
+        """Like `try_again`, as if no attempt had been made. A preexisting file displaces nothing newer."""
+        if (seen := self.seen.get(name)) is not None:
+            seen.done_at = seen.tried_at = -math.inf
+            seen.preexisting |= is_preexisting
+            self.try_again(name)
+
+    def restore(self, name: str, seen: Seen) -> Seen:
+        """Begin with this state of a file from before the start, unless it has one; return its state."""
+        return self._seen.setdefault(name, seen)
+
+    def restore_copy(self, name: str, signature: Signature, content: Target, now: float) -> None:
+        """Take a file from before the start for done, because another author has published its content."""
+        seen = self.restore(name, Seen(signature, now))
+        if seen.signature == signature and not seen.busy:
+            seen.done, seen.content = signature, content
+
+    def note_original(self, name: str) -> None:
+        """Note that a file from before the start is the very one that we have published."""
+        self.seen[name].is_original = True
+
+    def take_as_finished(self, name: str) -> None:
+        """Have a file's next publication read the state that the last scan found."""
+        seen = self.seen[name]
+        state = seen.signature.size, seen.signature.mtime
+        seen.reading = seen.reading._replace(finished=state, as_far_as_written=False)
+        seen.unsettled_since = math.inf
+
+    def take_as_far_as_written(self, name: str) -> None:
+        """Have a log's next publication read all that it has by then."""
+        self.seen[name].reading = Reading(as_far_as_written=True)
+
+    def hold_unfinished(self, reasons: Mapping[str, str]) -> None:
+        """Set `unfinished`, before a scan is processed."""
+        self.unfinished = reasons
+
+    def note_unfinished_models(self, reasons: dict[str, str]) -> None:
+        """Set `unfinished_models`, before a scan is processed."""
+        self.unfinished_models = reasons
+
+    def hold_with_saves(self, held: Mapping[str, str], logs: Collection[str]) -> None:
+        """Set `held` and `logs`, once a mirror has grouped a scan's files into saves."""
+        self.held, self.logs = held, logs
+
+    def file(self, name: str) -> ScannedFile:
+        """Return what the scans and the publications have shown of a file so far."""
+        seen, scanner = self.seen[name], self.scanner
+        return ScannedFile(
+            name=name,
+            signature=seen.signature,
+            since=seen.since,
+            done=seen.done,
+            is_marked=scanner.is_marked(name, seen.signature),
+            has_writer=name in scanner.being_written,
+            has_no_writer=name in scanner.without_writer,
+            awaits_writer=seen.awaits_writer,
+            may_be_log=name in scanner.may_be_logs,
+            is_database=name in scanner.databases or seen.evidence is Evidence.SNAPSHOT,
+            is_delivered_or_pruned=name in scanner.deliveries or name in self.partly_deleted,
+        )
 
     def restart_settle_time(self, name: str, now: float) -> None:
         """Let an unpublished folder wait on, because its program is writing an excluded file in it."""
@@ -265,8 +342,9 @@ class Settling:
         seen.preexisting = False  # It is no leftover, although its files are older than our version.
         self.prunings[name] = Pruning(seen.signature, successors)
 
-    def keep_prunings(self, found: Mapping[str, Signature]) -> None:
-        """Forget the prunings of the folders that have changed again, are gone, or are published."""
+    def note_partly_deleted(self, folders: list[str], found: Mapping[str, Signature]) -> None:
+        """Set `partly_deleted`, and forget the prunings of folders that have changed, gone or been sent."""
+        self.partly_deleted = folders
         self.prunings = {
             name: pruning
             for name, pruning in self.prunings.items()
@@ -447,7 +525,7 @@ class Settling:
         if not self._has_games and not self.share.as_:
             self._follow_renames(gone, found)
         for name in gone:
-            del self.seen[name]
+            del self._seen[name]
             self._pending.pop(name, None)
             self.scanner.forget(name)
             self.pacers.pop(name, None)
@@ -474,7 +552,7 @@ class Settling:
         """Update the state of a file that a scan has found."""
         seen = self.seen.get(name)
         if seen is None:
-            seen = self.seen[name] = Seen(signature, now, scans=0)
+            seen = self._seen[name] = Seen(signature, now, scans=0)
             self._note_write(name, signature, now)
         elif seen.signature != signature:
             if seen.done == seen.signature:

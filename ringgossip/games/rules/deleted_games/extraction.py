@@ -3,6 +3,8 @@
 A user deletes 1 % of the games of a 10 GB database. So that they are not lost, each holder keeps the whole
 old version, as a predecessor. An extract (`content/extracts.py`) frees the other 99 %.
 
+The contract: no game is lost, and one job runs at a time.
+
 1. `begin` chooses a predecessor and the next later version on this node (`successor`). Each holder makes its
    own extract, because holders have different successors.
 2. The caller copies the rows that the successor lacks, verifies and syncs them, and publishes them.
@@ -11,6 +13,14 @@ old version, as a predecessor. An extract (`content/extracts.py`) frees the othe
 
 A job's progress is not stored. After a crash the predecessor is still there, and the job starts again with
 the same name for its extract.
+
+The free space decides whether a job is worthwhile (`begin`). A job reads two whole files, so two delays limit
+how often that happens. They only postpone work, and never decide what is safe to delete:
+
+| after | the next job waits | see |
+|---|---|---|
+| a failure | a minute, and twice as long each time, for that predecessor | `on_job_failed` |
+| four jobs on one database, without a quiet hour | five minutes, unless room is needed now | `_can_wait` |
 """
 
 from collections.abc import Callable

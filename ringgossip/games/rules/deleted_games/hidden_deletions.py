@@ -13,7 +13,7 @@ the holder decides whether to keep the replaced version as a predecessor, which 
 | a predecessor here has the deleted games | is removed, so a rolling window costs one copy per full turn |
 | there is room, or an extract will make room | stays as a predecessor |
 | new games would not fit, or copies pile up faster than they are extracted | is removed, with a warning |
-| a program has written to it | is no longer the signed version: see `storage/incoming/changed_replicas.py` |
+| a program has written to it | is no longer the signed version: see `live/updates/changed_replicas.py` |
 
 On the author's own machine, the user deletes games in order to free disk space. So the author keeps a version
 only if its deleted games have reached no other node, only well below the disk's limits, and only until

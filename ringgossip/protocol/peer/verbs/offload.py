@@ -6,11 +6,12 @@ answer is the permission to delete the file.
 
 from typing import Final
 
+from ringgossip._base.text import BUCKET_NAME
 from ringgossip.content.record import NO_ATTRS, ArtifactKey, VersionAttributes
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, BUCKET_NAME
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.required_copies import (
     Copy,
     Holder,

@@ -27,7 +27,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.task_tickets import publication_ticket_of
 from ringgossip.protocol.peer.verbs import later_saves, rollback_advice, versions
 from ringgossip.protocol.peer.verbs.wait import slot_of, wait_for_catalog
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
 from ringgossip.protocol.requests.tasks import Pause, Task
 

@@ -26,7 +26,7 @@ from ringgossip.protocol.policy.receiving_rules import Candidate
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.assignment.wants import Wants
 from ringgossip.protocol.replicas.holdings.absent_holders import AbsentHolders
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.placement import Placement
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.holdings.required_copies import Copy, Holder, Purpose, useful_domains

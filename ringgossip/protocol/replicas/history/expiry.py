@@ -25,10 +25,9 @@ from ringgossip.protocol import flag_rows
 from ringgossip.protocol.cluster_clock import MAX_SKEW
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, RemoveCopy
-from ringgossip.protocol.replicas.history.undo_copies import UndoCopies
+from ringgossip.protocol.interfaces.retention import LastCheckpointRules, UndoRules
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.guard import Guard
-from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.timers import Deadlines
 
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
@@ -55,8 +54,8 @@ class Expiry:
         context: Context,
         *,
         guard: Guard,
-        last_checkpoints: LastCheckpoints,
-        undo: UndoCopies,
+        last_checkpoints: LastCheckpointRules,
+        undo: UndoRules,
         caught_up: Callable[[], bool],
     ) -> None:
         self._catalog = context.catalog
@@ -265,7 +264,7 @@ class Expiry:
             if obstacle is None:
                 removals.append(removal)
             elif isinstance(obstacle, Claim) and Claim.SET_ASIDE not in obstacle:
-                # A copy that is set aside needs no further sweep: `UndoCopies` removes it.
+                # A copy that is set aside needs no further sweep: `UndoRules` removes it.
                 blocking |= obstacle
                 if Claim.LAST_OF_SERIES in obstacle:
                     self._last_of_series.append(record)

@@ -4,10 +4,24 @@ A trainer saves `step-300.pth` and deletes `step-100.pth` from its mirror. Reade
 the user may want it back tomorrow. So our replica comes here instead of being deleted, once it has no claim
 left. So does an overwritten version of `best.pth`.
 
-A version in the trash keeps its file and its row in the index, but leaves the inventory. So it is not
-announced, served, delivered, repaired, uploaded or counted, and ten thousand of them slow no other rule
-down. When a user requests one, it is recalled (`trash_queries.py`): for a lease of ten minutes, it is both in
-the trash and in the inventory.
+The contract:
+
+- Before the caller deletes a copy, it asks `would_accept`. If that is true, it calls `put` instead.
+- `records` lists what can be brought back. `forget` takes a version out, and deletes nothing.
+- `wake` deletes whole saves, and only because of their age or a limit (`limits.py`). `order.py` says which
+  go first. The only other deletion is that of versions which their author no longer lets us keep
+  (`VersionAttributes.history_from`).
+
+There is one timer, for the next check of the limits. It is due shortly after a change, and otherwise every
+30 seconds while the trash has files. All else below handles two complications.
+
+First, the store makes deltas of large files after they have come here. Until it has had time for that, their
+bytes push no other version out of the budget (`_packing_until`).
+
+Second, a claim may keep one file of a save outside, or a request may need it again. A version in the trash
+keeps its file and its row in the index, but leaves the inventory. So it is not announced, served, delivered,
+repaired, uploaded or counted, and ten thousand of them slow no other rule down. When a user requests one, it
+is recalled (`trash_queries.py`): for a lease of ten minutes, it is both in the trash and in the inventory.
 
 | state of an overwritten or deleted version | in the inventory | in the trash | next |
 |---|---|---|---|
@@ -15,9 +29,6 @@ the trash and in the inventory.
 | trashed | no | yes | recalled, or deleted at a limit (`limits.py`) |
 | recalled | yes | yes | trashed when its lease ends; barred if `delete` comes first |
 | barred | yes | no, and may not enter | deleted when its last claim ends |
-
-The author decides which versions may be kept (`VersionAttributes.history_from`), and `order.py` which
-go first. A save is deleted whole.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

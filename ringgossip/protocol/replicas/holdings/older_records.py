@@ -7,7 +7,7 @@ and from a bounded cache of those that the catalog has replaced or `older_versio
 from ringgossip._base.bounded import put_newest
 from ringgossip.content.catalog import Catalog, Unlisted
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.replicas.holdings.bucket_contents import Contents
+from ringgossip.protocol.replicas.holdings.bucket_holder import BucketHolder
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of
 
@@ -29,7 +29,7 @@ class OlderRecords:
     """Lists the known records of an artifact, and keeps the cache."""
 
     def __init__(
-        self, catalog: Catalog, versions: Versions, replica_map: ReplicaMap, bucket: Contents
+        self, catalog: Catalog, versions: Versions, replica_map: ReplicaMap, bucket: BucketHolder
     ) -> None:
         self._catalog = catalog
         self._versions = versions

@@ -27,7 +27,7 @@ from ringgossip.protocol.core import (
     Send,
     WantChanged,
 )
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 

@@ -30,7 +30,7 @@ from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.census import Incumbents, is_spot, selects
 from ringgossip.protocol.policy.receiving_rules import Candidate, Refusal, may_push
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET, Contents
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET, BucketHolder
 from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
@@ -67,7 +67,7 @@ class Placement:
         replica_map: ReplicaMap,
         older_records: OlderRecords,
         fallbacks: Fallbacks,
-        bucket: Contents,
+        bucket: BucketHolder,
     ) -> None:
         self._name = name
         self._catalog = catalog

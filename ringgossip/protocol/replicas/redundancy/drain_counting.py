@@ -19,7 +19,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.placement import StandIn
 from ringgossip.protocol.replicas.holdings.replica_map import (
     ENTRIES_PER_MESSAGE,

@@ -22,7 +22,7 @@ from ringgossip.content.shards import save_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.replicas.holdings.bucket_contents import BUCKET
+from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
 from ringgossip.protocol.replicas.holdings.required_copies import (

@@ -12,8 +12,8 @@ from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.interfaces.retention import LastCheckpointRules
 from ringgossip.protocol.replicas.holdings.claims import Claim
-from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 
 
 class ClaimFinder:
@@ -23,7 +23,7 @@ class ClaimFinder:
         self,
         context: Context,
         *,
-        last_checkpoints: LastCheckpoints,
+        last_checkpoints: LastCheckpointRules,
         authorship: Authorship,
         needs_successor: Callable[[ArtifactKey], bool],
     ) -> None:

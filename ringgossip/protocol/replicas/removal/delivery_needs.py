@@ -30,9 +30,9 @@ from ringgossip.protocol.catalog.pointer_rules import FolderRules, IsThere
 from ringgossip.protocol.catalog.version_choice import Choice, Slot
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
+from ringgossip.protocol.interfaces.retention import GrowthRules
 from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.assignment.local_demand import content_of
-from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 
 _MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
 _MAX_NAMED: Final = 3  # and that it names
@@ -61,7 +61,7 @@ def _is_newer_pointer(record: Record, delivered: DeliveredPath | None) -> bool:
 class DeliveryNeeds:
     """Tracks the versions that delivery folders lack, and exempts the needed ones from `keep:`."""
 
-    def __init__(self, context: Context, choice: Choice, growing: GrowingFiles) -> None:
+    def __init__(self, context: Context, choice: Choice, growing: GrowthRules) -> None:
         self._started_at = context.started_at
         self._clock = context.clock
         self._flags = context.flags

@@ -28,10 +28,10 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
+from ringgossip.protocol.interfaces.retention import GrowthRules
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.placement import StandIn
 from ringgossip.protocol.replicas.holdings.replica_map import entries_of, entry_of, version_of
-from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
 from ringgossip.protocol.replicas.removal.guard import LACKS_HOLDERS, Guard, Obstacle, obstacle_text
 from ringgossip.protocol.replicas.removal.keep_limits import KeepRules
 from ringgossip.protocol.replicas.removal.rebalancing import Rebalancing
@@ -96,7 +96,7 @@ class Eviction:
         keep: KeepRules,
         guard: Guard,
         rebalancing: Rebalancing,
-        growing: GrowingFiles,
+        growing: GrowthRules,
     ) -> None:
         self._growing = growing
         self._settings = context.settings.replicas

@@ -21,11 +21,11 @@ from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.version_choice import Choice
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
+from ringgossip.protocol.interfaces.retention import LastCheckpointRules
 from ringgossip.protocol.replicas.holdings.claims import NEEDS_OWN_FILE, Claim, blocking, claims_text
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of
 from ringgossip.protocol.replicas.holdings.required_copies import READABLE_BUCKET
 from ringgossip.protocol.replicas.removal.claim_finder import ClaimFinder
-from ringgossip.protocol.replicas.removal.last_checkpoint import LastCheckpoints
 from ringgossip.protocol.replicas.removal.removal_conditions import Causes, Unmet
 
 _MAX_PLEDGES: Final = 100_000
@@ -57,7 +57,7 @@ class Guard:
         self,
         context: Context,
         *,
-        last_checkpoints: LastCheckpoints,
+        last_checkpoints: LastCheckpointRules,
         authorship: Authorship,
         choice: Choice,
         needs_successor: Callable[[ArtifactKey], bool],

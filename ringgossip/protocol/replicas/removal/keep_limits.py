@@ -27,13 +27,12 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, LimitsReached, Out
+from ringgossip.protocol.interfaces.retention import GrowthRules
 from ringgossip.protocol.policy.census import wanted_kinds
 from ringgossip.protocol.policy.receiving_rules import Refusal
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.removal.first_seen import CLOCK_TOLERANCE, FirstSeenTimes
-from ringgossip.protocol.replicas.removal.growing_files import GrowingFiles
-from ringgossip.protocol.replicas.removal.keep_checkpoints import CheckpointWindow
-from ringgossip.protocol.replicas.removal.keep_window import Dated, Window
+from ringgossip.protocol.replicas.removal.keep_window import AnyWindow, Dated, Window
 
 # A copy counts against `keep:` only if it has one of these claims. An old version that stays only for
 # `rollback`, or until a peer has downloaded it, does not count.
@@ -43,14 +42,15 @@ _COUNTED_CLAIMS: Final = Claim.NEWEST | Claim.LAST_VERSIONS | Claim.PREDECESSOR
 class _Windows(NamedTuple):
     """The windows of one kind."""
 
-    held: Window | CheckpointWindow  # the copies that are here
-    expected: Window | CheckpointWindow  # one version per artifact: what would be here after all downloads
+    held: AnyWindow  # the copies that are here
+    expected: AnyWindow  # one version per artifact: what would be here after all downloads
 
 
 class KeepRules:
     """The state machine that orders versions by age, and applies `keep:` to them."""
 
-    def __init__(self, context: Context, growing: GrowingFiles) -> None:
+    def __init__(self, context: Context, growing: GrowthRules, checkpoint_window: type[AnyWindow]) -> None:
+        self._checkpoint_window = checkpoint_window
         self._growing = growing
         self._name = context.name
         self._catalog = context.catalog
@@ -127,8 +127,8 @@ class KeepRules:
     def _keep_rules_of(self, kind: str) -> list[Keep]:
         return [rule for rule in self._rules.settings.keep if rule.kind == kind]
 
-    def _new_window(self, kind: str) -> Window | CheckpointWindow:
-        window_class = CheckpointWindow if KINDS[kind].has_checkpoints else Window
+    def _new_window(self, kind: str) -> AnyWindow:
+        window_class: type[AnyWindow] = self._checkpoint_window if KINDS[kind].has_checkpoints else Window
         return window_class(self._keep_rules_of(kind), self._wall_ms)
 
     def _is_exempt(self, key: ArtifactKey) -> bool:

@@ -8,6 +8,7 @@ import math
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
@@ -61,6 +62,18 @@ def _birth_order(version: Dated) -> tuple[int, bytes]:
 def _strictest(limits: Iterable[float | None]) -> float:
     """Return the lowest of the limits that are set; infinity if none is."""
     return min((limit for limit in limits if limit is not None), default=math.inf)
+
+
+class AnyWindow(Protocol):
+    """A `Window`, or the one of `checkpoints/`, which keeps the files of a checkpoint together."""
+
+    beyond: dict[Record, Dated]
+
+    def __init__(self, rules: Sequence[Keep], time: int) -> None: ...
+    def advance(self, time: int) -> list[Record]: ...
+    def put(self, key: ArtifactKey, versions: Sequence[Dated]) -> list[Record]: ...
+    def reason(self, record: Record) -> str: ...
+    def excludes(self, version: Dated) -> bool: ...
 
 
 class Window:

@@ -1,0 +1,1 @@
+"""What the planner of a delivery folder asks about checkpoints: which files go together, and when."""

@@ -1,1 +1,0 @@
-"""The tasks behind `share:` and `fetch:`. They connect the parts of `folders/` with those above it."""
