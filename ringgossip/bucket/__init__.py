@@ -6,7 +6,7 @@ more holder, and `rules/contents.py` says what it has. All else that the core ne
 
 | step | decides | acts |
 |---|---|---|
-| the bucket answers, and is this cluster's | `rules/access.py` | `marker.py`; `s3.py` or `folder.py` |
+| it answers, perhaps after retries, and is ours | `rules/access.py` | `marker.py`; `s3.py` or `folder.py` |
 | its records are read | `rules/first_read.py`, `rules/discovery.py` | `index.py` |
 | a version is uploaded | `rules/uploads.py`, `rules/claims.py` | `upload.py`, `patches.py` |
 | one that no member has is fetched | `rules/fetches.py`, `rules/kept_versions.py` | `download.py` |
@@ -15,6 +15,7 @@ more holder, and `rules/contents.py` says what it has. All else that the core ne
 
 `rules/machine.py` connects the rules, which emit the jobs of `rules/jobs.py`. `driver.py` runs those in
 threads. `layout.py` has the format, and `restore.py` is the script that reads it without ringgossip.
+Which old versions of a database have games of their own is the subject of `games/collecting/ledger.py`.
 """
 
 # The modules that `runtime/` and the other capabilities may import.

@@ -14,6 +14,7 @@
 | its path stays unchanged while the worker loads it | `workers/version_folders.py` |
 | `top` shows that the reader has it | `rules/shown.py`, `workers/readers.py`, `rules/catalog/run.py` |
 | the trainer deletes it, and that spreads | `rules/mirror/mirror.py`, `deletions.py` |
+| but only once a later one replaces it | `rules/mirror/replacing.py`, `rules/mirror/deletion_policy.py` |
 | holders drop it once they have a successor | `rules/copies/last_checkpoint.py` |
 | or keep it for one `rollback` | `rules/copies/undo_copies.py` |
 | an inbox also fetches what was rotated away | `rules/delivery/inbox.py`, `workers/missed.py` |

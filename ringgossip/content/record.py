@@ -150,7 +150,7 @@ class VersionAttributes(NamedTuple):
     Earlier versions:
         versions: How many versions of the artifact each holder keeps.
         one_version: The publisher asked for one version, so no rule raises `versions`.
-        undoable: Holders keep what this version or tombstone replaces: `replicas/history/undo_copies.py`.
+        undoable: Holders keep what this version or tombstone replaces: `undo_copies.py`.
         history_from: Holders may keep the versions from this sequence on (`replicas/history/trash.py`);
             0: none. Unlike `since`, it stays when a mirror ends the name. In a draft, any value but 0
             requests that.

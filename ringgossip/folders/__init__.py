@@ -2,6 +2,7 @@
 
 | a file's way | decides | acts |
 |---|---|---|
+| `fetch:` copies it from a machine without a peer | | `sharing/fetching.py`, `sharing/rsync.py` |
 | an event or a poll starts a scan | | `sharing/watcher.py`, `sharing/scans.py` |
 | the file is finished | `rules/sharing/settling.py` | `sharing/attempts.py` |
 | it waits for the earlier files of its share | `rules/sharing/saves.py` | `sharing/backlog.py` |

@@ -5,7 +5,8 @@
 | `collect:` merges all games into one database | | `collector.py`, `collecting/merging.py` |
 | a program deletes games from its database | `rules/deleted_games/` | `comparing.py`, `extracting.py` |
 | a file is renamed or rotated | `rules/successors.py` | `leaving/renamed_games.py` |
-| a file is moved away or deleted | `leaving/unsent_writes.py` | `leaving/departures.py` |
+| a file is moved away or deleted | | `leaving/departures.py`, `leaving/unsent_writes.py` |
+| the bucket must not lose games that were deleted | | `collecting/ledger.py` |
 | hosts have copies of one file, with `dedupe` | `rules/copies.py`, `rules/turns.py` | `dedupe/` |
 | a player comes back without its data folder | `rules/delivery/heirs.py` | `succession/` |
 | readers follow the decision about that player | `rules/delivery/replaced.py` | `delivered_games.py` |

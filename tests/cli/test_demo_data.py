@@ -1,4 +1,4 @@
-"""The demo's npz files match numpy's. Its checkpoint is tested in `cluster/test_torch.py`."""
+"""The demo's npz files match numpy's. Its checkpoint is tested in `tests/test_torch.py`."""
 
 from pathlib import Path
 

@@ -592,7 +592,7 @@ def test_a_damaged_replica_is_found_when_it_is_read_and_repaired_from_its_good_c
 def test_damaged_manifest_is_reported_without_blaming_the_file(tmp_path: Path) -> None:
     with Store.open(tmp_path) as first:
         record, path = receive(first, content(3 * MIB))
-        first._index.ask(lambda database: database.execute("UPDATE pages SET data = zeroblob(length(data))"))
+        first.index.ask(lambda database: database.execute("UPDATE pages SET data = zeroblob(length(data))"))
     with Store.open(tmp_path) as second:
         with pytest.raises(StoreError, match=r"index.db is damaged: the manifest"):
             second.read_chunk(record.root, 1)

@@ -29,7 +29,7 @@ def tombstone_attrs(record: Record, how: Replaced, successors: Sequence[Record])
     `record` is the file's last version. `successors` replace it; `BY_OTHER_NAMES` needs at least one.
 
     `how` chooses the file's series. To allow an undo, nodes keep the last deleted checkpoint of each series
-    (`replicas/history/undo_copies.py`), so deleting `step-200.pt` releases their copies of `step-100.pt`. A
+    (`copies/undo_copies.py`), so deleting `step-200.pt` releases their copies of `step-100.pt`. A
     file that nothing replaces is alone in its series, so that no later deletion releases it.
     """
     match how:

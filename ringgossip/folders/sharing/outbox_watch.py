@@ -11,7 +11,7 @@ from ringgossip.folders.sharing.tree import Tree
 
 
 class OutboxWatch:
-    """The `FolderWatch` of one `share:` entry."""
+    """The `FolderWatch` of one `share:` entry. `queues/host.py` describes each method."""
 
     def __init__(self, share: ShareFolder, tree: Tree, skipped: Skipped) -> None:
         self._share = share

@@ -83,7 +83,7 @@ class Remover:
         if entry is None:
             return False
         if ours is not None and not entry.contents:
-            return False  # Only additions are left.
+            return False  # Our files are gone from this folder. What is left, programs have added.
         is_deleted = False
         if signature is not None and ours is not None:
             is_deleted = bool(marked_folder(path)) or self._delete(path, signature, ours)
@@ -104,16 +104,17 @@ class Remover:
         if ours.files is not None:
             intent = self._ledger.entries[path]._replace(displaced=signature.inode, contents=(ours,))
             self._ledger.put(path, intent, durable=True)
-        if ours.header and has_commits(target):
+        is_database = bool(ours.header)
+        if is_database and has_commits(target):
             return False
-        is_lines = self._ledger.entries[path].key.kind == "games" and not ours.header
+        is_lines = self._ledger.entries[path].key.kind == "games" and not is_database
         is_displaced = displace(target, signature, aside, ours.files, is_lines=is_lines)
         if not is_displaced:
             return False
         was_clean = self._recovery.is_clean
         self._recovery.is_clean = False  # in case one of the next steps fails
         self._recovery.return_additions(path, [aside])
-        if ours.header:
+        if is_database:
             sqlite_files.remove_journals(sqlite_files.journals_of(target))
         sync_folder(target.parent)
         remove_all(aside)

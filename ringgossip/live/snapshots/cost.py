@@ -7,9 +7,11 @@ import resource
 import time
 from typing import Final, NamedTuple
 
+from ringgossip.live.rules.pacing import SHARE_OF_TIME
+
 _DISK_BYTES_PER_SECOND: Final = 200e6  # An estimate, for a modest cloud disk.
 _BLOCK_BYTES: Final = 512  # the unit of getrusage(2) on Linux
-_MIN_SHARE: Final = 1 / 9  # of the duration; the cooldown is then as long as the pass
+_MIN_SHARE: Final = SHARE_OF_TIME / (1 - SHARE_OF_TIME)  # of the duration, so that the cooldown is as long
 
 
 class Usage(NamedTuple):

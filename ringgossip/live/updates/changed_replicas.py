@@ -1,10 +1,9 @@
 """Keep a replica that a reader has written to, if its replacement lacks games that their author deleted.
 
-Such a file is no longer the signed version, so it cannot be a predecessor
-(`games/rules/deleted_games/hidden_deletions.py`),
-and no other node would accept it. It stays in damaged/, under the same limits: a rolling window costs one
-copy for each turn, other copies do not pile up, and new games come first. The names hold all the state.
-No limit applies if the replacement does not continue the file, as when it has fewer games or was recreated.
+Holders normally keep the earlier version for its deleted games, as a predecessor. A changed file is no longer
+that signed version, and no other node would accept it. So it stays in damaged/ instead, and its name holds
+all the state. New games come first, and such files must not pile up: see `judge`. No limit applies if the
+replacement does not continue the file, as when it has fewer games or was recreated.
 
 A changed database is also replaced by an older version if no node has its own any more
 (`protocol/replicas/redundancy/lost_versions.py`). It is then the last copy of its newest games, and stays
@@ -55,14 +54,18 @@ class ReplicaFate(Enum):
 
 
 def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_room: bool) -> ReplicaFate:
-    """Decide about a changed replica, given the earlier states of its database that stay."""
+    """Decide about a changed replica, given the earlier states of its database that stay.
+
+    A player keeps only its last 1,000 games, and has deleted 3,000 since the oldest of those states. Three
+    whole files can hold these games. We allow twice as many, plus `_MAX_EXCESS`.
+    """
     if any(has_deleted_games_of(file.sequence, changed, successor) for file in kept):
         return ReplicaFate.COVERED
     if not has_room:
         return ReplicaFate.NO_ROOM
     deleted = max((successor.attrs.deleted_games - file.deleted_games for file in kept), default=0)
-    turns = deleted * deleted_share(changed, successor) / deleted_between(changed, successor)
-    return ReplicaFate.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else ReplicaFate.TOO_MANY
+    needed_files = deleted * deleted_share(changed, successor) / deleted_between(changed, successor)
+    return ReplicaFate.KEEP if len(kept) < _MAX_EXCESS + 2 * needed_files else ReplicaFate.TOO_MANY
 
 
 def _kept_name(stem: str, changed: Record) -> str:

@@ -18,13 +18,15 @@ def membership_problems(core: PeerCore, wall: float, now: float) -> list[Problem
     in_use: dict[str, int] = {}
     for certificate, died_at in core.query.token_nodes():
         end, died = certificate.not_after, died_at - now + wall
-        affected = died > wall or (wall > end and died > end - _CLOCK_SKEW)
-        if certificate.grant is None or not affected:
+        is_alive = died > wall
+        was_cut_off = wall > end and died > end - _CLOCK_SKEW
+        if certificate.grant is None or not (is_alive or was_cut_off):
             continue
         if end == core.query.lease_of(certificate.peer_id):
             continue  # This is not the token's end. `Leases.problems` warns a node whose lease runs out.
         # A token that was made for a week or less would warn from its first minute.
-        is_short = end - (certificate.grant.not_before + EARLIER) <= _WARN_AHEAD
+        made_at = certificate.grant.not_before + EARLIER  # It is backdated, for clocks that are behind.
+        is_short = end - made_at <= _WARN_AHEAD
         if -TOKEN_WARNING <= end - wall <= (TOKEN_WARNING if is_short else _WARN_AHEAD):
             in_use[certificate.grant.token] = end
     problems = [] if usurper is None else [address_taken(*usurper)]

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 from ringgossip.config import ShareFolder
 from ringgossip.folders.sharing import scans
+from ringgossip.folders.sharing.interfaces import Follower
 
 
 def test_one_hung_scan_does_not_delay_the_next_but_slow_ones_do(tmp_path, monkeypatch):
@@ -20,5 +21,5 @@ def test_one_hung_scan_does_not_delay_the_next_but_slow_ones_do(tmp_path, monkey
         scanner=SimpleNamespace(scan=scan, active_folders=[], latest_folders=lambda *_: []),
         settling=SimpleNamespace(seen={}),
     )
-    whole = scans.WholeScans(attempts, SimpleNamespace(scanned=lambda found: None))
+    whole = scans.WholeScans(attempts, Follower())
     assert [whole._scan().cooldown for _ in range(5)] == [10.0, 10.0, 10.0, 10.0, 200.0]

@@ -369,7 +369,7 @@ class DeletionPolicy:
         if verdict.state is not ReplacementState.SUCCESSOR_UNSENT:
             return verdict.state is ReplacementState.REPLACED
         # A worker that skips `optimizer.pt` may get only every tenth as a backup. It keeps the last one by
-        # itself (`replicas/history/undo_copies.py`), so its folder need not keep the steps in between.
+        # itself (`copies/undo_copies.py`), so its folder need not keep the steps in between.
         unsent = [new for new in verdict.successors if not self.is_copied(new)]
         if unsent and all(map(self._query.has_only_skipping_holders, unsent)):
             return True

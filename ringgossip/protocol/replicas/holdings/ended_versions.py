@@ -45,7 +45,7 @@ class EndedVersions:
         self._flags = flags
         self._versions = versions
         self._caught_up = caught_up
-        # The expired names whose copy `history/undo_copies.py` still keeps, each with its tombstone.
+        # The expired names whose copy `undo_copies.py` still keeps, each with its tombstone.
         self.set_aside: dict[ArtifactKey, Record] = {}
 
     def is_set_aside(self, key: ArtifactKey) -> bool:

@@ -16,7 +16,7 @@ the file's name. 7 is stored as `name@7`, and is one of two things:
 This file finds the claims that follow from the order of the versions, and from requests for them:
 
 - `LAST_VERSIONS`: it is among the last N versions, which its author has holders keep with `versions: N`.
-- `UNDO`: it is a previous version, kept so that `rollback` can undo a bad save (`history/undo_copies.py`).
+- `UNDO`: it is a previous version, kept so that `rollback` can undo a bad save (`undo_copies.py`).
 - `LEASED`: it was requested in the last ten minutes.
 
 `removal/guard.py` adds the rest, such as pins.

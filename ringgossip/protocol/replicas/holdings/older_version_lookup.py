@@ -8,7 +8,7 @@ the bucket. A peer replies with an ordinary `Records` message, verified like any
 enters the catalog or a digest.
 
 This runs only for a caller (`versions`, `wait --version`, `rollback`), so an idle peer pays only for the
-bounded cache. It keeps no files: `history/undo_copies.py` and `history/trash.py` do.
+bounded cache. It keeps no files: `undo_copies.py` and `history/trash.py` do.
 """
 
 from dataclasses import dataclass, field

@@ -89,7 +89,7 @@ class Causes:
         | `SOURCE_DELETED` | the version is safe elsewhere: see `_unmet_for_deleted_source` |
         | `ROTATED` | we published the version; `checkpoints/rules/mirror/own_copies.py` checks the rest |
         | `REDUNDANT` | the versions in which its rows were found are still here, and have not ended |
-        | `UNDO_OVER` | it is the previous version of a model, or has expired (`history/undo_copies.py`) |
+        | `UNDO_OVER` | it is the previous version of a model, or has expired (`undo_copies.py`) |
         """
         record = removal.record
         match removal.cause:
@@ -245,7 +245,7 @@ class Causes:
         if not self.is_any_readable(replacements):
             return Unmet.WINNER_MISSING
 
-        # Its undo copies would go with it, and may be all that `rollback` has. `history/undo_copies.py`
+        # Its undo copies would go with it, and may be all that `rollback` has. `undo_copies.py`
         # decides about them first.
         if any(Claim.UNDO in claims for claims in self._versions.held_with_claims(record.key).values()):
             return Unmet.WANTED_HERE
