@@ -21,7 +21,6 @@ from ringgossip.live.rules.announcing import Announcing
 from ringgossip.live.rules.audience import Audience
 from ringgossip.live.rules.batches import Batches
 from ringgossip.live.rules.growing_files import GrowingFiles
-from ringgossip.live.rules.keep_excess import KeepExcess
 from ringgossip.live.rules.outline import Outline
 from ringgossip.live.rules.spreading import Spreading
 from ringgossip.protocol.peer import Capabilities
@@ -35,7 +34,6 @@ CAPABILITIES: Final = Capabilities(
     batches=Batches,
     spreading=Spreading,
     growth=GrowingFiles,
-    keep_excess=KeepExcess,
     checkpoints=CheckpointMachines,
     previews=Previews,
     turns=Turns,

@@ -17,15 +17,7 @@ from typing import Final
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
 from ringgossip.bucket.layout import Description, ObjectFormat, RecordObject, short
-from ringgossip.bucket.rules.jobs import (
-    UNCOUNTED,
-    Announce,
-    Describe,
-    Described,
-    Head,
-    Names,
-    Scanned,
-)
+from ringgossip.bucket.rules.jobs import UNCOUNTED, Announce, Describe, Described, Head, Names, Scanned
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.saves import partners_of

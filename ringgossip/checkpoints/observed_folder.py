@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, override
+from typing import Any
 
 import trio
 
@@ -29,14 +29,8 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.record import Record
 from ringgossip.folders.rules.sharing.saves import SaveBatch
 from ringgossip.folders.sharing.backlog import PublishBacklog
-from ringgossip.folders.sharing.scans import (
-    MAX_SAVE_DUTY,
-    DutyCycle,
-    Scan,
-)
-from ringgossip.folders.sharing.skipped import (
-    EMPTY_FOLDER,
-)
+from ringgossip.folders.sharing.scans import MAX_SAVE_DUTY, DutyCycle, Scan
+from ringgossip.folders.sharing.skipped import EMPTY_FOLDER
 from ringgossip.folders.sharing.watcher import FolderParts, SharedFolder
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem
@@ -59,13 +53,11 @@ class ObservedFolder(SharedFolder):
         self._duty = DutyCycle(MAX_SAVE_DUTY)
         self._absent: list[str] = []  # the listed names that the last scan lacks
 
-    # --- the steps of a scan ----------------------------------------------------------------------
+    # --- the steps of a scan, which extend those of `SharedFolder` --------------------------------
 
-    @override
     def _missing_at_start(self, names: Iterable[str]) -> None:
         self.mirror.absences.restore(names)
 
-    @override
     def _queue_finished(
         self, scan: Scan, backlog: PublishBacklog, nursery: trio.Nursery, now: float, *, is_extra: bool
     ) -> None:
@@ -78,22 +70,18 @@ class ObservedFolder(SharedFolder):
             if self._previews is not None:
                 self._previews.scanned(self.saves, self.attempts, nursery, now)
 
-    @override
     async def _before_save(self, files: Mapping[str, Signature]) -> None:
         if self._previews is not None and self.saves is not None:
             await self._previews.before_publishing(files, self.attempts)
 
-    @override
     async def _follow_up(self, scan: Scan, nursery: trio.Nursery) -> None:
         await super()._follow_up(scan, nursery)
         if scan.error is None:
             await self._deletions.follow(self.settling, self._absent, self._workers, self.saves, scan.found)
 
-    @override
     def _is_idle(self) -> bool:
         return not self.mirror.may_hold_space and super()._is_idle()  # Deletions wait for timers and copies.
 
-    @override
     def _batches(self, scan: Scan, ready: list[str], now: float) -> list[SaveBatch]:
         if self.saves is None:
             return super()._batches(scan, ready, now)
@@ -146,9 +134,12 @@ class ObservedFolder(SharedFolder):
 
     def problems(self) -> Iterator[Problem]:
         """Yield the problems of this entry, for `status`."""
-        yield from self.outdated_files()
+        # After a restart, a file that was rolled back is a leftover too.
+        outdated = [*self._records.problems(), *self._records.overruled.problems(self.settling)]
+        yield from dict.fromkeys(outdated)
         yield from self.mirror.problems()
-        yield from self.orphaned_copies()
+        if self.copies is not None:
+            yield from self.copies.problems(self.settling)
         if self.saves is not None:
             yield from guesses(self.share, self.saves)
 

@@ -51,14 +51,7 @@ from ringgossip.identity.certificate import (
 )
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.files import sync_folder
-from ringgossip.identity.tokens import (
-    DEFAULT_RIGHTS,
-    Token,
-    alone,
-    make_token,
-    read_token,
-    token_text,
-)
+from ringgossip.identity.tokens import DEFAULT_RIGHTS, Token, alone, make_token, read_token, token_text
 from ringgossip.kind_names import kind_or_name
 from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
 from ringgossip.runtime.own_address import own_addresses

@@ -59,6 +59,9 @@ class DeliveredGames:
         self._replaced = cast("ReplacedFiles", planner.replaced)
         self._replaced.verdict = succession.verdict
         self._replaced.has_fallback = succession.has_pair
+        self.begin = self._dedupe.begin
+        self.batch_done = self._dedupe.release
+        self.stand_in = self._dedupe.stand_in
 
     async def rules_applied(self, report: Callable[[str], None]) -> None:
         """With `dedupe`, wait until the node knows which games it has. `report` gets why that takes long."""
@@ -81,10 +84,6 @@ class DeliveredGames:
             for slot in await self._thread.call(self._dedupe.changed):
                 self._planner.mark(slot)
 
-    def begin(self, slot: Slot) -> None:
-        """Note that the check of a slot begins."""
-        self._dedupe.begin(slot)
-
     async def choose(self, rule: DeliverRule, slot: Slot, record: Record) -> Record:
         """Return the version to deliver: with `dedupe`, the longest that begins with the planner's choice."""
         return await self._prefixes.longest(slot, record) if rule.dedupes_games else record
@@ -99,10 +98,6 @@ class DeliveredGames:
             return self._dedupe.in_favour_of(files, slot, longer)
         return job and self._dedupe.unless_present(files, slot, record, job)
 
-    def batch_done(self) -> None:
-        """Give up the contents that the jobs of a batch have claimed. Runs in the folder's thread."""
-        self._dedupe.release()
-
     def ended(self, rule: DeliverRule, slot: Slot, before: DeliveredPath | None) -> None:
         """Note that the check of a slot has ended, perhaps with an error."""
         if rule.dedupes_games:
@@ -112,10 +107,6 @@ class DeliveredGames:
         """Hide or bring back the shorter copies of a slot's file. Raises like a delivery."""
         if rule.dedupes_games:
             await self._prefixes.checked(files, rule, slot)
-
-    def stand_in(self, slot: Slot) -> Path | None:
-        """Return the file that made a slot's last delivery unnecessary."""
-        return self._dedupe.stand_in(slot)
 
     async def remove_leftover(
         self, files: DeliveryFolder, folder: Path, slot: Slot, entry: DeliveredPath

@@ -1,23 +1,18 @@
 """What a shared folder does for files of games: follow them when they are renamed, moved away or deleted."""
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
-from typing import override
 
 import trio
 
-from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import OperationFailed
 from ringgossip.events import ArtifactAnnounced, Event
 from ringgossip.folders.publishing.publisher import Outcome, Publication, Publisher
 from ringgossip.folders.sharing.attempts import Attempts, Publish
-from ringgossip.folders.sharing.folder_events import FolderEvents
 from ringgossip.folders.sharing.interfaces import Follower
-from ringgossip.folders.sharing.skipped import MAX_SKIPPED
 from ringgossip.folders.sharing.watcher import SharedFolder
 from ringgossip.games.leaving.departures import Departures
 from ringgossip.games.leaving.renamed_games import RenamedGames
@@ -45,12 +40,12 @@ class SharedGames:
         """Return what follows the files of an entry, of any kind."""
         share = attempts.share
         if not _is_followed(share):
-            return _EmptiedFiles(attempts)
+            return Follower()
         if share.kind not in self._renames:
             renames = self._renames[share.kind] = RenamedGames(share.kind, self._engine, self._publisher)
             nursery.start_soon(self._engine.faults.keep_running, f"renames of {share.kind}", renames.run)
-        self._departures.append(departures := Departures(attempts, self._engine, self.unsent))
-        return _GameFiles(attempts, departures, self._renames[share.kind])
+        self._departures.append(Departures(attempts, self._engine, self.unsent, self._renames[share.kind]))
+        return self._departures[-1]
 
     def watch_restores(self, folder: SharedFolder) -> None:
         """Have a folder claim its files anew when their later versions from a lost data folder turn up."""
@@ -96,72 +91,3 @@ class SharedGames:
             departures.active.note_stop()
         with suppress(OperationFailed):
             await self._engine.pools.index.call(self.unsent.rows.commit)
-
-
-class _EmptiedFiles(Follower):
-    """Only reports the published databases that are empty now. Logs are rotated that way."""
-
-    def __init__(self, attempts: Attempts) -> None:
-        self._attempts = attempts
-
-    @override
-    def not_published(self) -> dict[str, str]:
-        empty = islice(reversed(self._attempts.scanner.odd.empty), MAX_SKIPPED)
-        return {
-            record.name: f"it is empty now, unlike version {record.sequence}, which stays"
-            for record in filter(None, map(self._attempts.records.listed, empty))
-            if not record.is_jsonl and not record.attrs.renamed
-        }
-
-
-class _GameFiles(_EmptiedFiles):
-    """Passes the scans of one entry to its `Departures`, and to the `RenamedGames` of its kind."""
-
-    def __init__(self, attempts: Attempts, departures: Departures, renames: RenamedGames) -> None:
-        super().__init__(attempts)
-        self._departures = departures
-        self._renames = renames
-        renames.add_entry(attempts.settling)
-        attempts.shared_paths = renames.shared_paths
-
-    @override
-    def listen_to(self, events: FolderEvents) -> None:
-        self._departures.listen_to(events)
-
-    @override
-    async def restore(self) -> None:
-        await self._departures.active.restore()
-
-    @override
-    def begin_scan(self) -> None:
-        self._departures.begin_scan()
-
-    @override
-    def to_examine(self) -> list[str]:
-        return self._departures.files.stray_wals.names
-
-    @override
-    def listed(
-        self,
-        found: dict[str, Signature],
-        examined: Collection[str] | None = None,
-        has_events: Callable[[str], bool] = lambda _: False,
-    ) -> None:
-        self._departures.files.scanned(found, examined, has_events)
-
-    @override
-    async def scanned(self, examined: Iterable[str], nursery: trio.Nursery) -> None:
-        await self._departures.scanned(examined, nursery)
-
-    @override
-    async def before_settling(self, found: Mapping[str, Signature], gone: Collection[str]) -> None:
-        await self._renames.scanned(self._attempts.settling, found, gone, self._attempts.workers)
-
-    @override
-    async def flush(self) -> None:
-        await self._departures.flush()
-        await self._renames.flush()
-
-    @override
-    def close(self) -> None:
-        self._departures.close()

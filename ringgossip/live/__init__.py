@@ -24,12 +24,8 @@ imports.
 INTERFACE = (
     "expanding",
     "rules.pacing",
-    "snapshots.file_events",
-    "snapshots.helper",
-    "snapshots.overlays",
-    "snapshots.samples",
+    "snapshots.file_events", "snapshots.helper", "snapshots.overlays", "snapshots.samples",
     "snapshots.snapshot_store",
     "sources",
-    "updates.changed_replicas",
-    "updates.in_place",
-)
+    "updates.changed_replicas", "updates.in_place",
+)  # fmt: skip

@@ -15,33 +15,21 @@ from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import Kind
-from ringgossip.live.keeping import keep_snapshot
+from ringgossip.live.keeping import SnapshotReader
 from ringgossip.live.snapshots.helper import is_large
 from ringgossip.live.snapshots.samples import Sample
-from ringgossip.live.snapshots.snapshot_store import LiveDatabases
 from ringgossip.storage.files.sqlite_files import journal_state
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
-from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.published.opening import locate_inside, require_inode, unreadable
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.reading import Evidence, PassNotDue, Reading
-from ringgossip.storage.published.source_rows import SourceRows
-from ringgossip.storage.published.unsigned import Unsigned
 
 _FINISHED_SECONDS = 7 * 86400.0  # A database that is older is not worth the memory for its hashes.
 
 
-class DatabaseReader:
+class DatabaseReader(SnapshotReader):
     """Takes snapshots, and compares them with the last version. Thread-safe."""
-
-    def __init__(
-        self, *, holdings: Holdings, live: LiveDatabases, rows: SourceRows, unsigned: Unsigned
-    ) -> None:
-        self._holdings = holdings
-        self._live = live
-        self._rows = rows
-        self._unsigned = unsigned
 
     def read(
         self,
@@ -106,7 +94,7 @@ class DatabaseReader:
         except StoreError:
             still()  # The disk is not to blame for a file that has left.
             raise
-        stored = keep_snapshot(self._holdings, self._live, self._unsigned, snapshot, path, root, progress)
+        stored = self._keep(snapshot, path, root, progress)
         taken = snapshot.taken
         inspection = taken.inspection() if rules.has_games else inspection
         row = self._rows.remember(rules, path, taken.source_signature, stored, inspection)

@@ -4,13 +4,9 @@ import contextlib
 from collections.abc import Callable
 from threading import Lock
 
-from ringgossip.content.record import (
-    Record,
-)
+from ringgossip.content.record import Record
 from ringgossip.live.snapshots.snapshot_store import LiveDatabases
-from ringgossip.storage.files.disk import (
-    ChunkChanged,
-)
+from ringgossip.storage.files.disk import ChunkChanged
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.unsigned import Unsigned, clear

@@ -5,28 +5,17 @@ from pathlib import Path
 
 from ringgossip.content.kinds import Inspection
 from ringgossip.kinds import Kind
-from ringgossip.live.keeping import keep_snapshot
+from ringgossip.live.keeping import SnapshotReader
 from ringgossip.live.snapshots.jsonl import GrowingSource, JsonlSource, Previous
-from ringgossip.live.snapshots.snapshot_store import LiveDatabases
 from ringgossip.storage.files.openers import has_writer
-from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.published.opening import open_source, require_inode
 from ringgossip.storage.published.prepared import ProgressCallback, SourceRead
 from ringgossip.storage.published.reading import Evidence, PassNotDue, Reading
-from ringgossip.storage.published.source_rows import SourceRows, to_store
-from ringgossip.storage.published.unsigned import Unsigned
+from ringgossip.storage.published.source_rows import to_store
 
 
-class GrowingReader:
+class GrowingReader(SnapshotReader):
     """Takes snapshots of files that their writers append to. Thread-safe."""
-
-    def __init__(
-        self, *, holdings: Holdings, live: LiveDatabases, rows: SourceRows, unsigned: Unsigned
-    ) -> None:
-        self._holdings = holdings
-        self._live = live
-        self._rows = rows
-        self._unsigned = unsigned
 
     def read(
         self,
@@ -78,7 +67,7 @@ class GrowingReader:
             )
         finally:
             os.close(fd)
-        stored = keep_snapshot(self._holdings, self._live, self._unsigned, snapshot, path, root, progress)
+        stored = self._keep(snapshot, path, root, progress)
         row = self._rows.remember(rules, path, state, stored, Inspection(source.facts(stored.root)))
         taken = snapshot.taken
         return SourceRead(stored, row, evidence, seconds=taken.seconds, cost=taken.cost, full_pass=True)

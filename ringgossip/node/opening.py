@@ -19,12 +19,15 @@ from ringgossip._base.descriptors import raise_descriptor_limit
 from ringgossip._base.log import log
 from ringgossip._base.volumes import Volume
 from ringgossip.capabilities import CAPABILITIES
-from ringgossip.checkpoints.publishing import SAVE_CHECKS
+from ringgossip.checkpoints.pointer_texts import with_named_path
+from ringgossip.checkpoints.rules.save_manifests import SaveStatements
+from ringgossip.checkpoints.truncated_models import check_save
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.named_kinds import check_kinds
 from ringgossip.content.record import Record
 from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
 from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.folders.publishing.save_checks import SaveChecks
 from ringgossip.folders.sharing.sent_secrets import withdraw_sent_secrets
 from ringgossip.games.collecting.ledger import GameLedger
 from ringgossip.games.collector import Collector
@@ -188,7 +191,7 @@ async def _opened(
                 open_ledger=lambda folder: GameLedger(folder, store.path_of, store.manifest_of),
             )
             engine.on_compare_games = Comparisons(engine).compare
-            publisher = Publisher(engine, SAVE_CHECKS)
+            publisher = Publisher(engine, SaveChecks(check_save, with_named_path, SaveStatements))
             deliveries = Deliveries(engine, publisher)
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
             await trio.to_thread.run_sync(shares.dropped.load)

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from typing import Final, cast
 
 from ringgossip.bucket.rules.key_holders import KeyHolders
-from ringgossip.bucket.rules.pending_fetches import PendingFetches
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
@@ -18,6 +17,7 @@ from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.replicas.holdings.bucket_holder import StoredVersions
 from ringgossip.protocol.replicas.holdings.replica_map import entry_of, fingerprint, version_of
 from ringgossip.protocol.replicas.holdings.required_copies import Holder
+from ringgossip.protocol.timers import Deadlines
 
 _MAX_DESCRIBED: Final = 1024
 
@@ -28,7 +28,8 @@ class Contents:
     def __init__(self, catalog: Catalog, membership: Membership, wanting_of: WantingOf) -> None:
         self._catalog = catalog
         self.key_holders = KeyHolders(membership, wanting_of)
-        self.pending = PendingFetches(self)
+        self.fetching: dict[ArtifactKey, Record] = {}  # the downloads that come from the bucket
+        self.fetch_checks = Deadlines()  # by key hash: when to decide whether another one does
         self.newest: dict[bytes, bytes] = {}
         self.digest = 0  # the XOR of the entries' fingerprints
         self._described: dict[bytes, StoredVersions] = {}  # valid until the newest version changes
@@ -149,6 +150,15 @@ class Contents:
     def takes(self, kind: str) -> bool:
         """Return whether a live member uploads this kind."""
         return self.key_holders.can_write(kind)
+
+    def is_fetching(self, record: Record) -> bool:
+        """Return whether the download of this version comes from the bucket."""
+        return bool(self.fetching) and self.fetching.get(record.key) == record
+
+    def check(self, key: ArtifactKey, now: float) -> None:
+        """Check an artifact soon, if the bucket has it: its download waits, or has ended."""
+        if self.newest and (key.hash in self.newest or key in self.fetching):
+            self.fetch_checks.set(("", key.hash), now)
 
 
 def contents_of(context: Context) -> Contents:

@@ -15,15 +15,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.bucket.rules.access import Access
 from ringgossip.bucket.rules.contents import Contents
 from ringgossip.bucket.rules.first_read import BATCH, FirstRead
-from ringgossip.bucket.rules.jobs import (
-    Announce,
-    Describe,
-    Described,
-    Failed,
-    Head,
-    Scan,
-    Scanned,
-)
+from ringgossip.bucket.rules.jobs import Announce, Describe, Described, Failed, Head, Scan, Scanned
 from ringgossip.content.record import Record, record_signed_bytes, signer_problem, unpack_record
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.context import Context

@@ -21,7 +21,6 @@ from ringgossip.bucket.rules.claims import Claims
 from ringgossip.bucket.rules.contents import Contents
 from ringgossip.bucket.rules.discovery import Discovery
 from ringgossip.bucket.rules.jobs import Failed, FailureSource, FetchChunks, FetchManifest
-from ringgossip.bucket.rules.pending_fetches import PendingFetches
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import bundle_key
@@ -78,7 +77,6 @@ class Fetches:
         access: Access,
         discovery: Discovery,
         claims: Claims,
-        pending: PendingFetches,
         is_held: Callable[[Record], bool],
     ) -> None:
         """`is_held` returns whether a live member holds, or may hold, this very version."""
@@ -98,13 +96,12 @@ class Fetches:
         self._discovery = discovery
         self._claims = claims
         self._is_held = is_held
-        self._pending = pending
-        self._deadlines = pending.deadlines
+        self._deadlines = contents.fetch_checks
         self._first_read = discovery.first_read
         self._ranks = {kind: rank for rank, kind in enumerate(kinds_by_rank(context.rules.kinds))}
         self._ready: dict[ArtifactKey, _Turn] = {}
         self._turns: list[_Turn] = []  # a heap; entries that are not in `_ready` are stale
-        self._fetching = pending.running
+        self._fetching = contents.fetching
         # Requests of other members, which have already waited -> whether a caller there awaits the version.
         self._requested: dict[ArtifactKey, bool] = {}
         self._failures: dict[ArtifactKey, tuple[int, float]] = {}  # -> (count, time of the next attempt)
@@ -115,14 +112,14 @@ class Fetches:
     def awaited(self, kind: str, name: str, now: float) -> None:
         """Move the versions of a name to the front."""
         for record in (*self._catalog.named(kind, name), *self._catalog.named(kind, f"{name}/")):
-            self._pending.check(record.key, now)
-            self._pending.check(bundle_key(record.key), now)
+            self._contents.check(record.key, now)
+            self._contents.check(bundle_key(record.key), now)
 
     def hurried(self, key: ArtifactKey, now: float) -> None:
         """Move a version that another member has requested to the front."""
         if key in self._requested:
             self._requested[key] = True
-            self._pending.check(key, now)
+            self._contents.check(key, now)
 
     def member_up(self, now: float) -> None:
         """Give a new member time to announce what it holds."""
@@ -131,7 +128,7 @@ class Fetches:
     def readers_changed(self, now: float) -> None:
         """Check every waiting download again."""
         for parked in self._transfer.unserved:
-            self._pending.check(parked.record.key, now)
+            self._contents.check(parked.record.key, now)
 
     def requested(self, entry: bytes, sender: PeerId, now: float) -> Out:
         """Handle a member's request to fetch a version for it."""
@@ -150,7 +147,7 @@ class Fetches:
         if record in self._versions.claimed_versions(key) or not self._contents.has_exactly(record):
             return []
         self._requested.setdefault(key, False)
-        self._pending.check(key, now)
+        self._contents.check(key, now)
         if record != self._placement.current_version(newest):
             return self._older_versions.fetch(record, now)
         self._demand.request(key, record.sequence)
@@ -268,7 +265,7 @@ class Fetches:
             self._deadlines.set(("", key.hash), now + _POLL)
             return []
         del self._fetching[key]
-        self._pending.check(key, now)
+        self._contents.check(key, now)
         return [WantChanged(newest, True)] if record != newest and self._wants.our_verdict(newest) else []
 
     def _start(self, now: float) -> Out:
@@ -285,7 +282,7 @@ class Fetches:
             heappop(self._turns)
             del self._ready[key]
             if parked is None or key in self._fetching or not self._contents.serves(parked.record):
-                self._pending.check(key, now)
+                self._contents.check(key, now)
             elif self._is_beyond_keep(parked.record):
                 out += self._transfer.unwant(key, now)  # Newer versions have been read since it was wanted.
             else:

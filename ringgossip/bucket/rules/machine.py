@@ -54,7 +54,6 @@ class BucketMachine:
         self._placement = context.placement
         self.contents = contents_of(context)
         contents = self.contents
-        self._pending = pending = contents.pending
         self._holders = contents.key_holders
         self.access = access = Access(context.rng)
         self._claims = claims = Claims(
@@ -82,7 +81,6 @@ class BucketMachine:
             access=access,
             discovery=discovery,
             claims=claims,
-            pending=pending,
             is_held=is_held,
         )
         self.kept = KeptVersions(
@@ -177,13 +175,13 @@ class BucketMachine:
     def on_copy_added(self, record: Record, now: float) -> None:
         """Handle a version that has become readable here: we can upload it, and need not fetch it."""
         self.uploads.on_artifact_changed(record, now)
-        self._pending.check(record.key, now)
+        self.contents.check(record.key, now)
         self.kept.check(record, now)
 
     def on_contents_changed(self, newest: Record, now: float) -> None:
         """Handle a change of what the bucket has of the artifact with this newest record."""
         self.uploads.on_stored_version_changed(newest, now)
-        self._pending.check(newest.key, now)
+        self.contents.check(newest.key, now)
         self.kept.check(newest, now)
 
     def on_orders_changed(self, now: float) -> None:

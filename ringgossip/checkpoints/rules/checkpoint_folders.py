@@ -19,8 +19,7 @@ from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA
 from ringgossip.content.order import numbers
 from ringgossip.content.parts import lacks_parts, parts_of
 from ringgossip.content.record import Record
-from ringgossip.folders.rules.sharing.scanned_folder import ScannedFolder
-from ringgossip.folders.rules.sharing.settling import Seen, Settling
+from ringgossip.folders.rules.sharing.settling import ScannedFolder, Seen, Settling
 
 PARTLY_DELETED: Final = (
     "it is partly deleted, and other nodes keep all of it until a later checkpoint is safe"

@@ -14,7 +14,7 @@ from ringgossip.checkpoints.rules.catalog.series import Series
 from ringgossip.checkpoints.rules.copies.expired_downloads import ExpiredDownloads
 from ringgossip.checkpoints.rules.copies.last_checkpoint import LastCheckpoints
 from ringgossip.checkpoints.rules.copies.undo_copies import UndoCopies
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.peer.queries import Queries
@@ -36,6 +36,10 @@ class CheckpointMachines:
         self.expired_downloads = ExpiredDownloads(
             context.catalog, context.transfer, self.last, self._last_backups, context.placement.save_of
         )
+        # These events concern only one of them.
+        self.on_artifact_ended = self.expired_downloads.on_artifact_ended
+        self.on_record_archived = self.series.on_record_archived
+        self.on_downloaded = self.recent.on_downloaded
 
     def build_undo(self, guard: Guard, trash: Trash) -> UndoCopies:
         """Construct the machine that needs the guard, which in turn needs `last`."""
@@ -49,18 +53,6 @@ class CheckpointMachines:
         if before is not None:
             out += self._undo.forget(record.key)
         return out
-
-    def on_artifact_ended(self, key: ArtifactKey, now: float) -> Out:
-        """Cancel the download of an artifact that is no longer listed, unless a slow node may finish it."""
-        return self.expired_downloads.on_artifact_ended(key, now)
-
-    def on_record_archived(self, key: ArtifactKey) -> None:
-        """Drop an ended record that the catalog no longer has in memory."""
-        self.series.on_record_archived(key)
-
-    def on_downloaded(self, record: Record, cost: int) -> None:
-        """Note how many bytes the download of a version has taken."""
-        self.recent.on_downloaded(record, cost)
 
     def on_copy_added(self, newest_here: Record, now: float) -> None:
         """Handle a new copy, given its artifact's visible version."""

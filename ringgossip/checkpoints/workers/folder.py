@@ -1,7 +1,6 @@
 """A delivery folder as workers see it: which checkpoint it shows, and those that its inbox has missed."""
 
 from functools import cached_property
-from typing import override
 
 import trio
 
@@ -17,6 +16,5 @@ class WorkerFolder(Destination):
     def checkpoints(self) -> ShownCheckpoints:
         return ShownCheckpoints(self.planner)
 
-    @override
     def _start_tasks(self, nursery: trio.Nursery) -> None:
         nursery.start_soon(MissedCheckpoints(self._engine, self.planner).run)

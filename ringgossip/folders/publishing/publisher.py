@@ -35,7 +35,7 @@ from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.publishing.save_checks import Expectation, SaveChecks
 from ringgossip.folders.publishing.secret_check import IsSecret, SecretCheck
-from ringgossip.folders.rules.statement import NO_STATEMENT, Statement
+from ringgossip.folders.rules.sharing.saves import NO_STATEMENT, Statement
 from ringgossip.folders.sharing.selection import excluded_inside, is_one_version, shared_names
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS

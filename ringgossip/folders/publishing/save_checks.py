@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from ringgossip.content.record import Record
 from ringgossip.content.saves import SavedFile
 from ringgossip.filters import InnerExclusions
-from ringgossip.folders.rules.statement import Statement
+from ringgossip.folders.rules.sharing.saves import Statement
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.storage.published.prepared import Prepared
 
@@ -42,7 +42,7 @@ class StatementRules(Protocol):
 
 
 class SaveChecks(NamedTuple):
-    """`checkpoints/publishing.py` names these, and each describes itself."""
+    """`node/opening.py` passes these in, and each describes itself."""
 
     check_save: Callable[[Path, Expectation, InnerExclusions], tuple[bytes, bytes]]
     with_named_path: Callable[[Prepared, Path, Path, Record | None], Prepared]

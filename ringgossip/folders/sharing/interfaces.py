@@ -76,10 +76,7 @@ class Follower:
         return []
 
     def listed(
-        self,
-        found: dict[str, Signature],
-        examined: Collection[str] | None = None,
-        has_events: Callable[[str], bool] = lambda _: False,
+        self, found: dict[str, Signature], examined: Collection[str] | None, has_events: Callable[[str], bool]
     ) -> None:
         """See the files of a scan in its thread, and amend their signatures. Blocks."""
 
@@ -88,10 +85,6 @@ class Follower:
 
     async def before_settling(self, found: Mapping[str, Signature], gone: Collection[str]) -> None:
         """Process a scan while `Settling` still has the one before."""
-
-    def not_published(self) -> dict[str, str]:
-        """Return name -> reason for the files to report in `status`."""
-        return {}
 
     async def flush(self) -> None:
         """Wait until the files that have left by now are published or given up."""

@@ -129,7 +129,8 @@ class WholeScans:
             scan.error = error
         if self._judges_touches:
             self._latest_folders = scanner.latest_folders(scan.found, _MAX_FOLDERS_FOR_TOUCHES)
-        self._follower.listed(scan.found)  # also after an error: the whole folder may have been moved
+        # This also follows an error, because the whole folder may have been moved.
+        self._follower.listed(scan.found, None, has_events=lambda _: False)
         scan.cooldown = self._duty.cooldown(began)
         return scan
 

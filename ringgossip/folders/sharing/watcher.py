@@ -32,24 +32,13 @@ from ringgossip.folders.sharing.interfaces import CopyFinder, DeliveredFiles, Fo
 from ringgossip.folders.sharing.names import SharedNames
 from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.folders.sharing.scanning import reason, selected_among
-from ringgossip.folders.sharing.scans import (
-    MANY_FILES,
-    PartialScans,
-    Scan,
-    WholeScans,
-    judges_touches,
-)
+from ringgossip.folders.sharing.scans import MANY_FILES, PartialScans, Scan, WholeScans, judges_touches
 from ringgossip.folders.sharing.sidecars import Sidecars
-from ringgossip.folders.sharing.skipped import (
-    DUCKDB_WAL,
-    UNREADABLE_FOLDER,
-    Skipped,
-)
+from ringgossip.folders.sharing.skipped import DUCKDB_WAL, UNREADABLE_FOLDER, Skipped
 from ringgossip.folders.sharing.tree import Tree
 from ringgossip.folders.sharing.withheld import WithheldFiles
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
-from ringgossip.problems import Problem
 from ringgossip.protocol.core import Emit
 from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
@@ -259,17 +248,7 @@ class SharedFolder:
         self._names.scanned(self.settling, nursery)
         if not self.share.mirror and scan.error is None:
             self._names.withdraw_markers(scan.gone or (), nursery)
-        self._withheld.report(scan.skipped, self._follower.not_published())
-
-    def outdated_files(self) -> list[Problem]:
-        """Return the warnings about files that differ from the version that counts."""
-        records = self._names.records
-        # After a restart, a file that was rolled back is a leftover too.
-        return list(dict.fromkeys([*records.problems(), *records.overruled.problems(self.settling)]))
-
-    def orphaned_copies(self) -> list[Problem]:
-        """With `dedupe`, return the warnings about copies that readers no longer get from any author."""
-        return [] if self.copies is None else self.copies.problems(self.settling)
+        self._withheld.report(scan.skipped)
 
     def left_out(self) -> list[Path]:
         """Return what the last scan has left out on purpose, apart from excluded and temporary names."""

@@ -23,7 +23,7 @@ from ringgossip.content.names import check_artifact_name
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.errors import ArtifactRefused
 from ringgossip.filters import is_excluded
-from ringgossip.folders.rules.sharing.scanned_folder import ScannedFolder
+from ringgossip.folders.rules.sharing.settling import ScannedFolder
 from ringgossip.folders.sharing.file_formats import DATABASES, has_checkpoint_format
 from ringgossip.folders.sharing.listing import FolderTree
 from ringgossip.folders.sharing.scanning import CLOCK_TICK_NS

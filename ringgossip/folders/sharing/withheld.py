@@ -6,13 +6,7 @@ from itertools import chain, islice
 
 from ringgossip.folders.rules.sharing.advice import publish_command
 from ringgossip.folders.sharing.attempts import Attempts
-from ringgossip.folders.sharing.skipped import (
-    EMPTY_FOLDER,
-    LINKED_FOLDER,
-    MAX_LISTED,
-    MAX_SKIPPED,
-    Skipped,
-)
+from ringgossip.folders.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_LISTED, MAX_SKIPPED, Skipped
 
 
 class WithheldFiles:
@@ -25,11 +19,11 @@ class WithheldFiles:
         self._settling = attempts.settling
         self._skipped = skipped
 
-    def report(self, unreadable: Mapping[str, str], others: Mapping[str, str]) -> None:
+    def report(self, unreadable: Mapping[str, str]) -> None:
         """Replace the rows after a scan, which had to skip the `unreadable` files."""
         settling, folder = self._settling, self._share.folder
         skipped = dict(nsmallest(MAX_SKIPPED, unreadable.items()))
-        skipped |= {**self._with_remedies(settling.skipped(MAX_SKIPPED)), **others, **self.lone_wals()}
+        skipped |= self._with_remedies(settling.skipped(MAX_SKIPPED)) | self._emptied() | self.lone_wals()
         self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
         unfinished = self._with_remedies(settling.unfinished)
         left_out = islice(
@@ -67,3 +61,12 @@ class WithheldFiles:
                     "it may have the last games of a database that was renamed or deleted while it was open"
                 )
         return reasons
+
+    def _emptied(self) -> dict[str, str]:
+        """Return name -> reason for the published databases that are empty now. Logs are rotated that way."""
+        empty = islice(reversed(self._scanner.odd.empty), MAX_SKIPPED)
+        return {
+            record.name: f"it is empty now, unlike version {record.sequence}, which stays"
+            for record in filter(None, map(self._attempts.records.listed, empty))
+            if not record.is_jsonl and not record.attrs.renamed
+        }

@@ -10,7 +10,7 @@ on the list of `unsent_games.py`.
 
 import os
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -19,12 +19,15 @@ import trio
 
 from ringgossip._base import clock
 from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
 from ringgossip.errors import ArtifactRefused, PeerGone
 from ringgossip.folders.sharing.attempts import Attempts
 from ringgossip.folders.sharing.folder_events import FolderEvents
+from ringgossip.folders.sharing.interfaces import Follower
 from ringgossip.games.leaving.active_files import ActiveFiles
 from ringgossip.games.leaving.followed_files import Change, FollowedFiles, GameFile
 from ringgossip.games.leaving.last_writes import LastWrites
+from ringgossip.games.leaving.renamed_games import RenamedGames
 from ringgossip.games.leaving.unsent_games import UnsentGames, warning_of
 from ringgossip.games.leaving.unsent_rows import UnsentFile
 from ringgossip.games.leaving.unsent_writes import UnsentWrites
@@ -48,10 +51,12 @@ class _Departure(NamedTuple):
     entry: UnsentFile  # on the list, until the file is published
 
 
-class Departures:
-    """Follows the files of one `share:` entry of games out of their folder."""
+class Departures(Follower):
+    """Follows the files of one `share:` entry of games out of their folder. `renames` follows them inside."""
 
-    def __init__(self, attempts: Attempts, engine: Engine, unsent: UnsentGames) -> None:
+    def __init__(
+        self, attempts: Attempts, engine: Engine, unsent: UnsentGames, renames: RenamedGames
+    ) -> None:
         self.files = FollowedFiles(attempts)
         self._attempts = attempts
         self._unsent = unsent
@@ -66,17 +71,32 @@ class Departures:
         self._ready: deque[str] = deque()  # those of these names that no task has taken
         self._free_tasks = _TASKS
         self._review_at = 0.0
+        self._renames = renames
+        renames.add_entry(attempts.settling)
+        attempts.shared_paths = renames.shared_paths
+
+    async def restore(self) -> None:
+        await self.active.restore()
 
     def listen_to(self, events: FolderEvents) -> None:
-        """Use the events of a folder that reports all writes."""
         self._events = events
         events.mask_listeners.append(self._writes.on_event)
 
     # --- judging a scan ---------------------------------------------------------------------------
 
     def begin_scan(self) -> None:
-        """Note that a scan begins."""
         self._writes.begin_scan()
+
+    def to_examine(self) -> list[str]:
+        return self.files.stray_wals.names
+
+    def listed(
+        self, found: dict[str, Signature], examined: Collection[str] | None, has_events: Callable[[str], bool]
+    ) -> None:
+        self.files.scanned(found, examined, has_events)
+
+    async def before_settling(self, found: Mapping[str, Signature], gone: Collection[str]) -> None:
+        await self._renames.scanned(self._settling, found, gone, self._attempts.workers)
 
     async def scanned(self, examined: Iterable[str], nursery: trio.Nursery) -> None:
         """Act on what a scan has found, before `Settling` does."""
@@ -194,6 +214,7 @@ class Departures:
             else:
                 keys.pop()
         await self._review()
+        await self._renames.flush()
 
     def close(self) -> None:
         """Release all files. Those that still wait stay on the list."""

@@ -116,10 +116,7 @@ class FollowedFiles:
             self.files[name] = GameFile(state.inode, state, blind_spot=blind_spot, done=state)
 
     def scanned(
-        self,
-        found: dict[str, Signature],
-        examined: Collection[str] | None = None,
-        has_events: Callable[[str], bool] = lambda _: False,
+        self, found: dict[str, Signature], examined: Collection[str] | None, has_events: Callable[[str], bool]
     ) -> None:
         """Note the files that have left, and hold those that have changed.
 

@@ -10,13 +10,16 @@ be the newest of all, and fill the disk again. So the file is postponed until th
 Nothing here is stored. A user who raises the limits and restarts the peer expects it to receive again.
 """
 
+from functools import partial
 from typing import Final, NamedTuple
 
-from ringgossip._base.text import names_text
+from ringgossip._base.passes import Survey
+from ringgossip._base.text import bytes_text, count_text, names_text
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.interfaces.retention import KeptCopies
 
 _MAX_PAUSE: Final = 43_200.0  # seconds after which a file no longer counts as growing
 
@@ -33,6 +36,7 @@ class GrowingFiles:
     """Tracks the files that grow, and those of them that wait for room. It has no timers."""
 
     def __init__(self, context: Context) -> None:
+        self._excess = Survey[list[Problem]]()
         self._min_linger = context.settings.replicas.pledge
         self._clock = context.clock
         self._catalog = context.catalog
@@ -134,6 +138,27 @@ class GrowingFiles:
         names = names_text([key.text for key in self._postponed])
         text = f"at the disk's limit, `keep:` has left growing files to other nodes: {names}"
         return [problem("keep_reached", text, "they return when the disk has room for them")]
+
+    def excess(self, keep: KeptCopies, now: float) -> list[Problem]:
+        """Return a note if files that count as growing exceed the limits of `keep:`.
+
+        A trainer with `newest: 2` holds six finished jobs for a while, because each was published twice.
+        """
+        rules = self._rules.settings.keep
+        if not rules:
+            return []
+        find = partial(self._spared, keep, now)
+        return self._excess.get(find, count=keep.count_exceeding(), now=now, situation=rules)
+
+    def _spared(self, keep: KeptCopies, now: float) -> list[Problem]:
+        spared = [record for record in keep.exceeding() if self.keeps_replica(record, now)]
+        if not spared:
+            return []
+        amount = f"{count_text(len(spared), 'file')} ({bytes_text(sum(record.size for record in spared))})"
+        names = names_text([record.key.text for record in spared])
+        text = f"`keep:` is exceeded by {amount}, which it spares as still growing: {names}"
+        remedy = "allow room for them: each can go after twice its longest pause, and ten minutes at least"
+        return [problem("growing_files_kept", text, remedy)]
 
 
 def _has_grown(before: Record | None, record: Record) -> bool:

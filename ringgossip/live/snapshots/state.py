@@ -13,12 +13,7 @@ from typing import Final
 
 from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.errors import ArtifactRefused
-from ringgossip.live.snapshots.standalone import (
-    has_checksum,
-    page_checksum,
-    page_size_of,
-    standalone_start,
-)
+from ringgossip.live.snapshots.standalone import has_checksum, page_checksum, page_size_of, standalone_start
 from ringgossip.live.snapshots.wal import Commits
 from ringgossip.storage.files.disk import read_at
 

@@ -22,12 +22,10 @@ from ringgossip.wire.messages import Message
 WantingOf = Callable[[PeerId, Record, bool], WantedBecause | Eligibility]
 
 
-class BucketTable(BucketHolder, Protocol):
+class BucketTable(BucketHolder, BucketSource, Protocol):
     """The passive tables, which placement and downloads need before `BucketRules` can be constructed."""
 
     def __init__(self, catalog: Catalog, membership: Membership, wanting_of: WantingOf) -> None: ...
-    @property
-    def pending(self) -> BucketSource: ...
 
 
 class Delay(NamedTuple):

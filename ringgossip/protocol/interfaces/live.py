@@ -6,14 +6,11 @@ from typing import Final, Protocol
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.problems import Problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Machine, Out
-from ringgossip.protocol.interfaces.retention import GrowthRules
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.redundancy.lost_versions import LostVersions
-from ringgossip.protocol.replicas.removal.keep_limits import KeepRules
 from ringgossip.wire.messages import BatchWanted
 
 FOLLOW_SECONDS: Final = 10  # A caller that waits for longer renews this after half the time.
@@ -99,10 +96,3 @@ class SpreadingRules(Protocol):
         self, record: Record, before: Record | None, sender: PeerId | None, now: float
     ) -> Out: ...
     def peers_to_notify(self, record: Record, now: float) -> tuple[list[PeerId], set[PeerId]]: ...
-
-
-class KeepExcessRules(Protocol):
-    """Read-only queries for `status`."""
-
-    def __init__(self, context: Context, keep: KeepRules, growing: GrowthRules) -> None: ...
-    def problems(self, now: float) -> list[Problem]: ...

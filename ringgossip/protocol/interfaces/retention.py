@@ -1,5 +1,6 @@
 """What the core asks the rules of `checkpoints/` and `live/` before it dates, evicts or expires a version."""
 
+from collections.abc import Iterable
 from typing import Protocol
 
 from ringgossip.content.pointers import Target
@@ -44,6 +45,13 @@ class UndoRules(Machine, Protocol):
     def remove_or_set_aside(self, removal: RemoveCopy, now: float) -> Out: ...
 
 
+class KeptCopies(Protocol):
+    """The copies beyond the limits of `keep:`, as `KeepRules` lists them."""
+
+    def exceeding(self) -> Iterable[Record]: ...
+    def count_exceeding(self) -> int: ...
+
+
 class GrowthRules(Protocol):
     """Tracks the files that grow, and those of them that wait for room. It has no timers."""
 
@@ -55,3 +63,4 @@ class GrowthRules(Protocol):
     def is_postponed(self, record: Record) -> bool: ...
     def forget_idle(self, now: float) -> None: ...
     def keeps_replica(self, record: Record, now: float) -> bool: ...
+    def excess(self, keep: KeptCopies, now: float) -> list[Problem]: ...

@@ -2,18 +2,11 @@
 
 from typing import NamedTuple
 
+from ringgossip.protocol.interfaces import live
 from ringgossip.protocol.interfaces.bucket import BucketRules, BucketTable
 from ringgossip.protocol.interfaces.checkpoints import CheckpointRules, PreviewRules
 from ringgossip.protocol.interfaces.downloads import TurnRules
 from ringgossip.protocol.interfaces.games import ExtractionRules, HiddenDeletionRules, PredecessorRules
-from ringgossip.protocol.interfaces.live import (
-    AnnouncingRules,
-    AudienceRules,
-    BatchRules,
-    KeepExcessRules,
-    OutlineRules,
-    SpreadingRules,
-)
 from ringgossip.protocol.interfaces.retention import GrowthRules
 from ringgossip.protocol.replicas.removal.keep_window import AnyWindow
 
@@ -23,13 +16,12 @@ class Capabilities(NamedTuple):
 
     bucket: type[BucketRules]
     bucket_table: type[BucketTable]
-    outline: type[OutlineRules]
-    audience: type[AudienceRules]
-    announcing: type[AnnouncingRules]
-    batches: type[BatchRules]
-    spreading: type[SpreadingRules]
+    outline: type[live.OutlineRules]
+    audience: type[live.AudienceRules]
+    announcing: type[live.AnnouncingRules]
+    batches: type[live.BatchRules]
+    spreading: type[live.SpreadingRules]
     growth: type[GrowthRules]
-    keep_excess: type[KeepExcessRules]
     checkpoints: type[CheckpointRules]
     previews: type[PreviewRules]
     turns: type[TurnRules]

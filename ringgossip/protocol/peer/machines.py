@@ -445,7 +445,7 @@ class Machines:
             pullers=self.wants.chosen_holder_ids,
             wanters=self.audience.wanters,
             substitute=Substitution(self.catalog, self.flags, self.versions, self.fallbacks).substitute,
-            bucket=self._bucket_table.pending,
+            bucket=self._bucket_table,
             turns=self._capabilities.turns,
             lag=self.membership.lag,
             wall=self.clock.wall,
@@ -525,7 +525,6 @@ class Machines:
         self.growing = self._capabilities.growth(context)
         self.delivery_needs = DeliveryNeeds(context, self.choice, self.growing)
         self.keep: KeepRules = KeepRules(context, self.growing, self._capabilities.checkpoint_window)
-        self.keep_excess = self._capabilities.keep_excess(context, self.keep, self.growing)
         self.guard = Guard(
             context,
             last_checkpoints=self.checkpoints.last,

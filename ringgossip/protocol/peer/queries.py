@@ -575,7 +575,7 @@ class Queries(MemberQueries):
             *m.eviction.problems(),
             *m.eviction.notes(now),
             *m.growing.notes(),
-            *m.keep_excess.problems(now),
+            *m.growing.excess(m.keep, now),
             *m.backups.problems(),
             *m.extraction.problems(),
             *m.hidden_deletions.problems(),

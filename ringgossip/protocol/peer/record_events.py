@@ -13,10 +13,7 @@ from ringgossip.events import (
     AuthorChanged,
 )
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import (
-    Emit,
-    Out,
-)
+from ringgossip.protocol.core import Emit, Out
 from ringgossip.protocol.peer.machines import Machines
 
 

@@ -12,9 +12,8 @@ from ringgossip.checkpoints.rules.mirror.saves import Saves
 from ringgossip.checkpoints.rules.save_manifests import SaveStatements
 from ringgossip.content.saves import SavedFile
 from ringgossip.folders.rules.sharing.records import ShareRecords
-from ringgossip.folders.rules.sharing.saves import SaveBatch
+from ringgossip.folders.rules.sharing.saves import NO_STATEMENT, SaveBatch, Statement
 from ringgossip.folders.rules.sharing.settling import Settling
-from ringgossip.folders.rules.statement import NO_STATEMENT, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore

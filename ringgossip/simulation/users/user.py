@@ -15,7 +15,7 @@ from ringgossip.content.record import NO_ATTRS, ArtifactKey, Record, VersionAttr
 from ringgossip.content.saves import COMMITTED
 from ringgossip.errors import OperationFailed
 from ringgossip.filters import fits
-from ringgossip.folders.rules.statement import NO_STATEMENT, Statement
+from ringgossip.folders.rules.sharing.saves import NO_STATEMENT, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore

@@ -31,13 +31,7 @@ from ringgossip.content.record import (
 from ringgossip.content.user_metadata import with_facts
 from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS, Kind
-from ringgossip.storage.files.disk import (
-    Signature,
-    Steps,
-    rename_into,
-    store_error,
-    sync_folder,
-)
+from ringgossip.storage.files.disk import Signature, Steps, rename_into, store_error, sync_folder
 from ringgossip.storage.files.secret_scopes import area_of
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind

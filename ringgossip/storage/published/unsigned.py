@@ -20,14 +20,9 @@ from functools import partial
 from pathlib import Path
 from threading import Lock, get_ident
 
-from ringgossip.content.record import (
-    Record,
-)
+from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.files.disk import (
-    Signature,
-    remove,
-)
+from ringgossip.storage.files.disk import Signature, remove
 from ringgossip.storage.files.stored_files import StoredFile, StoredFileKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables

@@ -12,12 +12,7 @@ from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
-from ringgossip.protocol.replicas.holdings.required_copies import (
-    Copy,
-    Holder,
-    Purpose,
-    are_enough,
-)
+from ringgossip.protocol.replicas.holdings.required_copies import Copy, Holder, Purpose, are_enough
 from ringgossip.protocol.replicas.removal.offload_verification import Check
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.requests.tasks import Pause, Task

@@ -35,12 +35,7 @@ from ringgossip.protocol.replicas.holdings.fallback_table import Fallbacks
 from ringgossip.protocol.replicas.holdings.inventory import Versions
 from ringgossip.protocol.replicas.holdings.older_records import OlderRecords
 from ringgossip.protocol.replicas.holdings.replica_map import ReplicaMap, entry_of, key_hash_of, version_of
-from ringgossip.protocol.replicas.holdings.required_copies import (
-    Copy,
-    Holder,
-    Purpose,
-    are_enough,
-)
+from ringgossip.protocol.replicas.holdings.required_copies import Copy, Holder, Purpose, are_enough
 
 
 class StandIn(NamedTuple):

@@ -21,10 +21,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
 from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.placement import StandIn
-from ringgossip.protocol.replicas.holdings.replica_map import (
-    ENTRIES_PER_MESSAGE,
-    entry_of,
-)
+from ringgossip.protocol.replicas.holdings.replica_map import ENTRIES_PER_MESSAGE, entry_of
 from ringgossip.protocol.replicas.holdings.required_copies import (
     READABLE_BUCKET,
     Copy,

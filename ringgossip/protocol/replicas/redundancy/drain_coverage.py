@@ -25,11 +25,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.older_version_lookup import OlderVersionLookup
-from ringgossip.protocol.replicas.holdings.required_copies import (
-    Copy,
-    Holder,
-    are_enough,
-)
+from ringgossip.protocol.replicas.holdings.required_copies import Copy, Holder, are_enough
 from ringgossip.protocol.replicas.redundancy.drain_state import (
     DrainItem,
     DrainRun,

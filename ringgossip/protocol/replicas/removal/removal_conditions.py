@@ -30,12 +30,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.holdings.claims import Claim
 from ringgossip.protocol.replicas.holdings.ended_versions import SUPERSEDED
-from ringgossip.protocol.replicas.holdings.required_copies import (
-    Purpose,
-    Shortfall,
-    are_enough,
-    shortfall,
-)
+from ringgossip.protocol.replicas.holdings.required_copies import Purpose, Shortfall, are_enough, shortfall
 
 
 class Unmet(Enum):
