@@ -25,7 +25,7 @@ from posixpath import basename, dirname, join
 from typing import Final, NamedTuple
 
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.content.record import Record
+from ringgossip.content.record import Record, Scalar
 
 COMMITTED: Final = "committed"  # the metadata key of the files of a commit
 _ROOT_BYTES: Final = 4
@@ -263,3 +263,17 @@ def _is_ahead(record: Record, root: bytes, of_partner: Sequence[Record] | None) 
         return False
     # A tombstone may follow a later save of its successor, so any version of that will do for it.
     return not record.withdrawn and best.attrs.published_at <= record.attrs.published_at
+
+
+class Statement(NamedTuple):
+    """The fields that a file's record gets because of the other files of its save."""
+
+    partners: bytes = b""  # their names and roots, packed by `pack_save`
+    versions: int = 0  # how many versions of the file other nodes keep; 0 leaves the default
+    label: Mapping[str, Scalar] = {}  # metadata to add; empty unless the file is a shard index
+    # Publish the file even if these bytes were rolled back. Otherwise the save after a rollback would lack
+    # its index, whose bytes are those of the rejected save.
+    revives: bool = False
+
+
+NO_STATEMENT: Final = Statement()

@@ -13,9 +13,8 @@ from itertools import filterfalse
 
 from ringgossip.content.pointers import KEPT_VERSIONS, MAX_POINTER_BYTES, Target
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.saves import SavedFile, pack_save
+from ringgossip.content.saves import SavedFile, Statement, pack_save
 from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
-from ringgossip.folders.rules.sharing.saves import Statement
 from ringgossip.protocol.catalog.drafts import takes_name_back
 from ringgossip.protocol.catalog.rollback import was_rolled_back
 from ringgossip.protocol.peer import PeerCore

@@ -26,7 +26,7 @@ from ringgossip.content.names import require_artifact_name
 from ringgossip.content.order import mirror_series
 from ringgossip.content.pruned import PRUNED_FROM
 from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
-from ringgossip.content.saves import SavedFile
+from ringgossip.content.saves import NO_STATEMENT, SavedFile, Statement
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.content.steps import WHOLE_STEP, is_declared_whole
@@ -35,7 +35,6 @@ from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.filters import fits, is_excluded
 from ringgossip.folders.publishing.save_checks import Expectation, SaveChecks
 from ringgossip.folders.publishing.secret_check import IsSecret, SecretCheck
-from ringgossip.folders.rules.sharing.saves import NO_STATEMENT, Statement
 from ringgossip.folders.sharing.selection import excluded_inside, is_one_version, shared_names
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.kinds import KINDS

@@ -5,9 +5,8 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from ringgossip.content.record import Record
-from ringgossip.content.saves import SavedFile
+from ringgossip.content.saves import SavedFile, Statement
 from ringgossip.filters import InnerExclusions
-from ringgossip.folders.rules.sharing.saves import Statement
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.storage.published.prepared import Prepared
 

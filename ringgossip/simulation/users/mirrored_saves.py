@@ -10,9 +10,9 @@ from typing import Final
 from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.rules.mirror.saves import Saves
 from ringgossip.checkpoints.rules.save_manifests import SaveStatements
-from ringgossip.content.saves import SavedFile
+from ringgossip.content.saves import NO_STATEMENT, SavedFile, Statement
 from ringgossip.folders.rules.sharing.records import ShareRecords
-from ringgossip.folders.rules.sharing.saves import NO_STATEMENT, SaveBatch, Statement
+from ringgossip.folders.rules.sharing.saves import SaveBatch
 from ringgossip.folders.rules.sharing.settling import Settling
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Published, PublishRefused

@@ -12,10 +12,9 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import mirror_series
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.content.record import NO_ATTRS, ArtifactKey, Record, VersionAttributes
-from ringgossip.content.saves import COMMITTED
+from ringgossip.content.saves import COMMITTED, NO_STATEMENT, Statement
 from ringgossip.errors import OperationFailed
 from ringgossip.filters import fits
-from ringgossip.folders.rules.sharing.saves import NO_STATEMENT, Statement
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore

@@ -8,11 +8,10 @@ knows only two things:
   earlier one still settles. They are signed in that order, which readers keep (`delivery/order.py`).
 """
 
-from collections.abc import Collection, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Collection
+from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.record import Scalar
 from ringgossip.folders.rules.sharing.settling import Seen, Settling
 
 
@@ -109,17 +108,3 @@ class ShareSaves:
         seen = self._settling.seen[name]
         time = self._settling.modified(name) if seen.preexisting else seen.signature.ctime
         return not seen.preexisting, time, -seen.signature.size
-
-
-class Statement(NamedTuple):
-    """The fields that a file's record gets because of the other files of its save."""
-
-    partners: bytes = b""  # their names and roots, packed by `pack_save`
-    versions: int = 0  # how many versions of the file other nodes keep; 0 leaves the default
-    label: Mapping[str, Scalar] = {}  # metadata to add; empty unless the file is a shard index
-    # Publish the file even if these bytes were rolled back. Otherwise the save after a rollback would lack
-    # its index, whose bytes are those of the rejected save.
-    revives: bool = False
-
-
-NO_STATEMENT: Final = Statement()
