@@ -12,10 +12,10 @@ import trio
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import TimedOut
+from ringgossip.games.shared_games import SharedGames
 from ringgossip.games.succession import deciding
 from ringgossip.games.succession.deciding import Decider
 from ringgossip.games.succession.succession import Succession
-from ringgossip.node.shares import Shares
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.replicas.redundancy import backup_copies
 from tests.helpers.old_formats import as_format_2
@@ -338,7 +338,7 @@ def test_token_trainer_that_keeps_its_files_finds_their_games_once(tmp_path, is_
 
 @on(a=FIRST, b=JOINED | {"deliver": [GAMES]})
 async def test_token_trainer_gets_no_earlier_file_of_its_own_before_it_has_published_the_heir(start, a, b):
-    publish = Shares._publish
+    publish = SharedGames.publish
 
     async def publish_slowly(*arguments, **keys):
         await trio.sleep(8)
@@ -348,7 +348,7 @@ async def test_token_trainer_gets_no_earlier_file_of_its_own_before_it_has_publi
     await finds(a, *OLD)
     await lose(b, keeps_files=True)
     play(b, "s.db", "new")
-    with patch.object(Shares, "_publish", publish_slowly):
+    with patch.object(SharedGames, "publish", publish_slowly):
         await start(b)
         for _ in range(80):
             await trio.sleep(0.5)
