@@ -42,6 +42,7 @@ FLOORS = (
     ("runtime",),
     ("folders",),
     ("checkpoints", "games"),
+    ("trees",),
     ("api", "capabilities"),
     ("node", "simulation"),
     ("client", "service"),
@@ -52,7 +53,7 @@ FLOORS = (
 )
 FLOOR_OF = {room: height for height, rooms in enumerate(FLOORS) for room in rooms}
 
-CAPABILITIES = ("live", "bucket", "queues", "folders", "checkpoints", "games")
+CAPABILITIES = ("live", "bucket", "queues", "folders", "checkpoints", "games", "trees")
 
 CORE_ROOMS = ("protocol", "net", "storage", "runtime")
 

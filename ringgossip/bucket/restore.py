@@ -7,6 +7,11 @@ Copy the database's objects with any S3 tool, keeping their paths, then run this
     python3 copy/restore.py copy games/NODE/NAME restored.db      # the newest version that is intact
     python3 copy/restore.py copy games/NODE/NAME@17 restored.db   # the newest up to version 17
 
+The small files of a mirror under a custom kind are in a tree. Copy `*/KIND/NODE/tree.ringgossip/*`, and then:
+
+    python3 copy/restore.py copy KIND/NODE/PATH restored          # one of its files, or a folder
+    python3 copy/restore.py copy KIND/NODE restored               # all of them
+
 A restored node reuses version numbers. The script then names the others, as `NAME@17/ROOT`.
 
 A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A patch
@@ -18,16 +23,20 @@ accepts is restored, with a warning. Games in JSON Lines are restored the same w
 """
 
 import gzip
+import json
+import os
+import posixpath
 import re
 import shutil
 import sqlite3
 import struct
 import sys
+import tempfile
 import zlib
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 MAX_SPAN = 16 * 2**20
 SQLITE = b"SQLite format 3\0"
@@ -135,11 +144,88 @@ def check(path: Path) -> "tuple[str, bool]":
     return next(iter(damage + findings), ""), bool(damage)
 
 
+# --- trees: see `trees/rules/format.py` ----------------------------------------------------------
+
+
+def part_of(found: "dict[str, list[BucketVersion]]", name: str, root: str) -> bytes:
+    """Return the bytes of a tree's part. Raises `LookupError` if the bucket lacks it."""
+    stored = found.get(name, [])
+    for start, version in enumerate(stored):
+        chain = chain_of(stored[start:]) if root.startswith(version.root) else []
+        if len(chain) == 1:
+            return version.path.read_bytes()
+        if chain:
+            with tempfile.TemporaryDirectory() as folder:
+                if restore(chain, Path(folder, "part")) is None:
+                    return Path(folder, "part").read_bytes()
+    raise LookupError(f"{name} is missing")
+
+
+def entries_of(
+    found: "dict[str, list[BucketVersion]]", tree: str, path: str, limit: int
+) -> "list[tuple[list[Any], str, str]]":
+    """Return the entries at or below a path in the newest whole version, with each pack's name and root."""
+    for version in found[f"{tree}index"]:
+        try:
+            index = json.loads(gzip.decompress(part_of(found, f"{tree}index", version.root)))
+            if index["generation"] > limit:
+                continue
+            packs = {part[0]: (f"{tree}pack-{part[0]}", part[2]) for part, *_ in index["packs"]}
+            pages = (part_of(found, f"{tree}page-{part[0]}", part[2]) for part, *_ in index["pages"])
+            rows = (row for page in pages for row in json.loads(gzip.decompress(page)))
+            chosen = [
+                row for row in rows if row[1] != "w" and (not path or f"{row[0]}/".startswith(f"{path}/"))
+            ]
+            for name, root in {packs[row[7]] for row in chosen if row[3]}:
+                if not any(root.startswith(stored.root) for stored in found.get(name, [])):
+                    raise LookupError(f"{name} is missing")
+            return [(row, *packs.get(row[7], ("", ""))) for row in chosen]
+        except (LookupError, ValueError, OSError, EOFError, zlib.error) as error:
+            print(f"version {version.sequence} of {tree}index is left out: {error}", file=sys.stderr)
+    return []
+
+
+def restore_entries(found: "dict[str, list[BucketVersion]]", name: str, limit: int, target: Path) -> int:
+    """Write what an author's trees have at or below `KIND/NODE/PATH`; return how many entries that is."""
+    author, path = "/".join(name.split("/")[:2]), "/".join(name.split("/")[2:]).strip("/")
+    indexes = (
+        other for other in found if re.fullmatch(rf"{re.escape(author)}/tree\.ringgossip/.*/index", other)
+    )
+    entries = [entry for index in indexes for entry in entries_of(found, index[: -len("index")], path, limit)]
+    pack, loaded = b"", ("", "")
+    # Symlinks come last, so that nothing is written through one.
+    for row, *part in sorted(entries, key=lambda entry: (entry[0][1] == "l", entry[1])):
+        inner, kind, content, size, modified_ns, _, _, _, offset = row
+        if ".." in inner.split("/") or inner.startswith("/"):
+            raise ValueError(f"{inner!r} leads out of its folder")
+        file = target / inner[len(path) :].lstrip("/")
+        if file.parent.resolve() != Path(
+            os.path.normpath(target.parent.resolve() / file.parent.relative_to(target.parent))
+        ):
+            raise ValueError(f"{inner!r} leads through a symlink")
+        (file if kind == "d" else file.parent).mkdir(parents=True, exist_ok=True)
+        if kind == "l":
+            file.symlink_to(posixpath.relpath(f"/{content}", f"/{posixpath.dirname(inner)}"))
+        elif kind != "d":
+            if size and tuple(part) != loaded:
+                pack, loaded = part_of(found, *part), (part[0], part[1])
+            if len(pack[offset : offset + size]) != size:
+                raise ValueError(f"{part[0]} is truncated")
+            file.touch(0o777 if kind == "x" else 0o666)
+            file.write_bytes(pack[offset : offset + size])
+            os.utime(file, ns=(modified_ns, modified_ns))
+    return len(entries)
+
+
 def databases(found: "dict[str, list[BucketVersion]]") -> "Iterator[str]":
     """Yield a line for each artifact that has a SQLite database or JSON Lines as its base."""
     for name, each in sorted(found.items()):
         bases = [one for one in each if not one.parent]
-        if bases:
+        if "/tree.ringgossip/" in name:
+            if name.endswith("/index"):
+                author = name.partition("/tree.ringgossip/")[0]
+                yield f"{author}: a tree of small files, versions up to {each[0].sequence}"
+        elif bases:
             with bases[0].path.open("rb") as file:
                 if file.read(16) == SQLITE or is_jsonl(bases[0]):
                     sequences = [one.sequence for one in bases]
@@ -168,6 +254,21 @@ def main(arguments: "list[str]") -> "str | None":
     for taken in (f"{target}{suffix}" for suffix in ("", "-wal", "-journal")):
         if Path(taken).exists():
             return f"{taken} exists: move it away, or name a new file"
+    if not left:
+        try:
+            count = restore_entries(found, name, int(limit or 2**63), target)
+        except (OSError, LookupError, ValueError) as error:
+            return f"{target} cannot be restored: {error}"
+        if count:
+            print(f"restored {count} entries of {name} to {target}")
+            singles = [
+                other
+                for other in found
+                if other.startswith(f"{name.rstrip('/')}/") and "/tree.ringgossip/" not in other
+            ]
+            if singles:
+                print(f"restore {len(singles)} more files by their names, such as {singles[0]}")
+            return None
     scratch = target.with_name(target.name + ".restoring")
     try:
         while left:

@@ -53,7 +53,7 @@ class Deletions:
         free = math.inf
         if absent or self.mirror.may_hold_space or settling.share.mirrors_models:
             missing, free = await workers.call(
-                partial(_missing_and_free, share.folder, absent, is_tree=share.sends_tree)
+                partial(_missing_and_free, share.folder, absent, is_tree=share.sends_links)
             )
         now = trio.current_time()
         decisions = self.mirror.scanned(

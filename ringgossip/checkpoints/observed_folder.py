@@ -186,6 +186,10 @@ class ObservedFolder(SharedFolder):
         """Return what the command `expire` ends."""
         return self.mirror.absences.expirable(trio.current_time())
 
+    async def expire_entries(self, *, dry_run: bool) -> list[str]:
+        """For a subclass: end the deleted paths of its tree, and return them."""
+        return []
+
     async def send(self, name: str, deadline: float) -> None:
         """Publish a file that the peer itself has written, with all else that is finished."""
         await self.flush(deadline)

@@ -193,9 +193,14 @@ class ShareFolder:
         return not (self.mirror or self.as_ or self.after or self.dedupe or KINDS[self.kind].has_games)
 
     @property
-    def sends_tree(self) -> bool:
+    def sends_links(self) -> bool:
         """Whether symlinks and empty folders travel as what they are."""
         return is_named_kind(self.kind) and not (self.after or self.commits)
+
+    @property
+    def has_tree(self) -> bool:
+        """Whether its small files travel together, as one tree."""
+        return self.mirror and self.sends_links
 
     @property
     def keeps_order(self) -> bool:

@@ -15,6 +15,7 @@ other half of the rules that delete: how many copies must exist elsewhere before
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.content.batches import is_batch
 from ringgossip.content.record import EPOCH, FILE_EPOCH, Record
 from ringgossip.kind_names import is_named_kind
@@ -64,6 +65,8 @@ def descent(earlier: Record, later: Record) -> Descent:
     if kind.has_games:
         return _descent_of_games(earlier, later)
     if is_batch(later.name):  # Its author keeps track of the items, so no holder keeps an earlier batch.
+        return Descent.CONTINUES
+    if is_tree_part(later.name):  # Its author ends the parts that it no longer needs.
         return Descent.CONTINUES
     if kind.live:
         return Descent.OTHER_FOLDER if _is_from_other_folder(earlier, later) else Descent.CONTINUES
@@ -193,7 +196,7 @@ def is_overwritten(earlier: Record, later: Record) -> bool:
 
     A database always is one, and so is every version of the kind `files`.
     """
-    if not KINDS[earlier.kind].live:
+    if not KINDS[earlier.kind].live or is_tree_part(earlier.name):
         return True
     return is_named_kind(earlier.kind) and earlier.metadata.get(FILE_EPOCH) != later.metadata.get(FILE_EPOCH)
 

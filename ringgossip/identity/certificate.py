@@ -39,6 +39,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID, ObjectIdentifier
 
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, PeerId, check_cluster_name, check_node_name
 from ringgossip.kind_names import misspelt_kind
@@ -115,10 +116,13 @@ def unpack_rights(packed: bytes | None) -> Rights:
 def allows(rights: Rights, kind: str, name: str) -> bool:
     """Return whether `rights` cover an artifact with this kind and name.
 
-    The right to a name also covers a folder of that name, and the sidecars of a file.
+    The right to a name also covers a folder of that name, and the sidecars of a file. A part of a tree may
+    hold any file of its kind, so it needs the right to all names.
     """
     if rights is None:
         return True
+    if is_tree_part(name):
+        return kind in rights or f"{kind}:*" in rights
     names = (
         (name, name.removesuffix(BUNDLE_SUFFIX))
         if name.endswith(BUNDLE_SUFFIX)

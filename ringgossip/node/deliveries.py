@@ -14,6 +14,7 @@ from ringgossip._base.log import log
 from ringgossip._base.passes import Worklist
 from ringgossip._base.signature import Signature
 from ringgossip._base.text import names_text
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.capabilities import PLANNER_PARTS
 from ringgossip.checkpoints.resuming.own_steps import partial_step_warnings
 from ringgossip.checkpoints.workers.folder import WorkerFolder
@@ -51,9 +52,11 @@ from ringgossip.games.written_links import WrittenLinks
 from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.kind_names import is_named_kind
 from ringgossip.node.monitoring.membership_problems import rights_remedy
+from ringgossip.node.trees import Trees
 from ringgossip.problems import Problem, problem
 from ringgossip.queues import Inbox
 from ringgossip.runtime.engine import Engine
+from ringgossip.trees.delivery.folder import DeliveredTrees
 
 _MAX_WARNINGS: Final = 5
 # The events after which another version may count, or be readable here.
@@ -91,6 +94,7 @@ class Deliveries:
         self.until_decided = self._succession.until_decided
         self.shared_entries = self._succession.own_files.shared
         self._handovers = Handovers(engine, self._succession, self._all)
+        self.trees = Trees(engine, self._commands)
         self.rules_changed()
         engine.events.subscribe(self._hear)
 
@@ -124,17 +128,19 @@ class Deliveries:
 
     def _hear(self, event: Event) -> None:
         """Schedule the deliveries that an event may call for."""
-        if isinstance(event, _CHANGES) and self._destinations:
+        if isinstance(event, _CHANGES):
             kind, origin, name = event.artifact.split("/", 2)
             if is_batch(name):
                 self._wake_inbox(kind)
                 return
-            for each in dict.fromkeys((subject_of(name), name)):
+            self.trees.on_changed(ArtifactKey(kind, origin, name))
+            for each in dict.fromkeys(() if is_tree_part(name) else (subject_of(name), name)):
                 self._mark(ArtifactKey(kind, origin, each))
         elif isinstance(event, NodeRetired) and self._destinations:
             keys = self._engine.core.query.artifacts_affected_by_retiring(event.name)
             self._is_all_stale |= keys is None
             self._retired.extend(keys or ())
+            self.trees.rules_changed(self._all())
             self._stale.set()
 
     def _wake_inbox(self, kind: str) -> None:
@@ -177,6 +183,7 @@ class Deliveries:
                 self._destinations = {**self._destinations, rule.folder: destination}
         for folder, destination in self._destinations.items():
             destination.planner.rules = [one for one in self._engine.config.deliver if one.folder == folder]
+        self.trees.rules_changed(self._all())
         config = self._engine.config
         # The members of a storage group read our replicas in place, perhaps under other accounts.
         private = () if config.storage_group is not None else kinds_of_copies(config.deliver)
@@ -201,6 +208,7 @@ class Deliveries:
                 nursery.start_soon(keep_running, "lines written to replicas", self.written_links.run)
                 nursery.start_soon(keep_running, "the games of replaced machines", self._succession.run)
                 nursery.start_soon(self._handovers.run)
+                nursery.start_soon(self.trees.run)
                 while True:
                     self._stale = trio.Event()
                     is_all_stale, self._is_all_stale = self._is_all_stale, False
@@ -245,9 +253,9 @@ class Deliveries:
         return False
 
     def is_as_delivered(self, real: Path, signature: Signature) -> bool:
-        """Return whether a path is being delivered, or looks unchanged since. Thread-safe, without I/O."""
+        """Return whether a path is being delivered, or looks unchanged since. Thread-safe, and blocks."""
         entries = (destination.entry_at(real) for destination in self._destinations.values())
-        return any(
+        return self.trees.is_as_delivered(real, signature) or any(
             entry.signature is None
             or (entry.signature.mtime, entry.signature.inode) == (signature.mtime, signature.inode)
             for entry in entries
@@ -271,7 +279,7 @@ class Deliveries:
             with suppress(OSError):  # The publication reports an unreadable file.
                 if await destination.owns(real):
                     return True
-        return False
+        return await self.trees.owns(real)
 
     # --- status -----------------------------------------------------------------------------------
 
@@ -279,14 +287,15 @@ class Deliveries:
         """Return the `delivered` section of `status`."""
         destinations = self._destinations.values()
         inboxes = self.inboxes.values()
+        with_trees: list[WorkerFolder | DeliveredTrees] = [*destinations, *self.trees.delivered()]
         in_folders = (
             (str(destination.folder / path), why)
-            for destination in destinations
+            for destination in with_trees
             for path, why in destination.problems.items()
         )
         in_queues = (row for inbox in inboxes for row in inbox.problems.items())
         problems = ({"path": path, "reason": why} for path, why in chain(in_folders, in_queues))
-        everything: list[WorkerFolder | Inbox] = [*destinations, *inboxes]
+        everything: list[WorkerFolder | DeliveredTrees | Inbox] = [*with_trees, *inboxes]
         backups = {path: size for folder in destinations for path, size in folder.backups().items()}
         return {
             "rules": len(self._engine.config.deliver),
@@ -332,6 +341,7 @@ class Deliveries:
             remedy = "deliver it with `link: true`, or let all programs open it read-only"
             found.append(problem("journals_shared", text, remedy))
         found += self._fragile_links()
+        found += self.trees.problems()
         found += self._succession.problems()
         found += partial_step_warnings(self._engine)
         texts = self._notes()

@@ -21,7 +21,7 @@ from ringgossip.folders.publishing.publisher import Outcome, Publication, Publis
 from ringgossip.folders.sharing.attempts import Publish
 from ringgossip.folders.sharing.backlog import FIRST_PASSES
 from ringgossip.folders.sharing.fetching import FetchedFolder
-from ringgossip.folders.sharing.folder_events import WatchBudget
+from ringgossip.folders.sharing.folder_events import CHANGES, FolderEvents, WatchBudget
 from ringgossip.folders.sharing.former_folders import DroppedFolders
 from ringgossip.folders.sharing.names import SharedNames
 from ringgossip.folders.sharing.outbox_watch import OutboxWatch
@@ -43,6 +43,8 @@ from ringgossip.problems import Problem, problem
 from ringgossip.queues import Outbox
 from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.disk import only
+from ringgossip.trees.sending.folder import TreeFolder
+from ringgossip.trees.sending.mirror import TreeMirror
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 _MIN_CHECK_SECONDS = 0.5  # for the replicas, even if the folders have used up a flush
@@ -207,7 +209,7 @@ class Shares:
             tree, scanners = self._tree_of(share.folder, scanners, nursery)
             if sidecars is not None:
                 sidecars.listen_to(tree)
-        keeps_listing = may_keep_listing(share, engine.config.share)
+        keeps_listing = not share.has_tree and may_keep_listing(share, engine.config.share)
         parts = FolderParts(
             engine=engine,
             names=names,
@@ -224,13 +226,25 @@ class Shares:
             follower=partial(self._games.follower, nursery),
         )
         offers = PreviewOffers(engine, self._publisher, readers)
-        folder = self._folders[share] = ObservedFolder(share, parts, offers)
+        folder = self._folders[share] = (
+            TreeFolder(share, parts, offers, self._start_tree(share, nursery))
+            if share.has_tree
+            else ObservedFolder(share, parts, offers)
+        )
         self._deliveries.shared_entries[share] = folder.settling
         self._games.watch_restores(folder)
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)
         if share.fetch:
             fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)
             nursery.start_soon(keep_running, f"fetching {share.fetch}", fetched.run)
+
+    def _start_tree(self, share: ShareFolder, nursery: trio.Nursery) -> TreeMirror:
+        events = FolderEvents(CHANGES, self._watches)
+        events.open(share.folder)
+        nursery.start_soon(events.run)
+        mirror = self._deliveries.trees.add_mirror(share, self._publisher, events, self._deliveries.knows)
+        nursery.start_soon(self._engine.faults.keep_running, f"the tree of {share.folder}", mirror.run)
+        return mirror
 
     def _tree_of(self, folder: Path, thread: Workers, nursery: trio.Nursery) -> tuple[Tree, Workers]:
         """Return the tree of a folder and its thread, which is that of the folder's first entry."""

@@ -29,6 +29,11 @@ class _Change(NamedTuple):
     folder: SharedFolder | None
 
 
+def _is_flushed(change: _Change) -> bool:
+    settling = None if change.folder is None else change.folder.settling
+    return settling is not None and change.name in settling.seen and settling.is_flushed(change.name)
+
+
 class UnsentData:
     """Reads the core and the shared folders. It does no I/O."""
 
@@ -43,6 +48,8 @@ class UnsentData:
         for folder in self._shares.observed():
             for name, since in folder.settling.changes():
                 yield _Change(since, folder.share.kind, name, folder)
+            names, _, since = folder.tree_changes()
+            yield from (_Change(since, folder.share.kind, name, folder) for name in names)
 
     def _key(self, change: _Change) -> ArtifactKey:
         return ArtifactKey(change.kind, self._engine.core.name, change.name)
@@ -52,11 +59,7 @@ class UnsentData:
 
     def names(self) -> list[str]:
         """Return the unsent artifacts, and the paths of the files with unpublished changes."""
-        return sorted(
-            self._label(change)
-            for change in self._changes()
-            if change.folder is None or not change.folder.settling.is_flushed(change.name)
-        )
+        return sorted(self._label(change) for change in self._changes() if not _is_flushed(change))
 
     def unpublished(self) -> int:
         """Return how many shared files are queued, refused, held or unreadable."""
@@ -64,12 +67,14 @@ class UnsentData:
         for folder in self._shares.observed():
             settling = folder.settling
             kept = {*settling.refused, *settling.held, *settling.unfinished, *folder.unreadable_files()}
-            count += len(kept.union(self._queued(folder)))
+            count += len(kept.union(self._queued(folder))) + folder.tree_changes()[1]
         return count
 
     def has_queue(self) -> bool:
         """Return whether any of the `unpublished` files is going to be published without the user's help."""
-        return any(any(self._queued(folder)) for folder in self._shares.observed())
+        return any(
+            any(self._queued(folder)) or folder.tree_changes()[1] for folder in self._shares.observed()
+        )
 
     def _queued(self, folder: SharedFolder) -> Iterator[str]:
         """Yield the files that are new, or have a change that is overdue.

@@ -175,6 +175,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             ),
         ),
     }
+    found |= _tree_decoders()
     frame = chunks.compress(chunk)
     found["compressed chunk"] = Decoder(
         lambda data: chunks.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
@@ -188,6 +189,31 @@ def decoders(folder: Path) -> dict[str, Decoder]:
         tuple(floats.pack(changed, mode, layout, noise) for mode in floats.Mode for layout in layouts),
     )
     return found
+
+
+def _tree_decoders() -> dict[str, Decoder]:
+    """Random bytes would hardly pass gzip's checksum, so two rows take the text inside."""
+    from ringgossip.errors import ArtifactRefused
+    from ringgossip.trees.rules import format as trees
+
+    part = trees.Part(0, 1, "ab" * 32)
+    ref = trees.PageRef(part, "a", 3)
+    entries = [
+        trees.Entry("a", "f", part.root, 5, pack=0),
+        trees.Entry("b/c", "l", "a"),
+        trees.Entry("d", "d"),
+    ]
+    index = trees.Index(7, 1, (ref,), {0: trees.PackRef(part, 5, 5, 1)}, (("large", 3),))
+    page, packed = trees.encode_page(entries), trees.encode_index(index._replace(earlier=index))
+    return {
+        "tree's gzip": Decoder(trees.decode_index, ArtifactRefused, (packed,)),
+        "tree's index": Decoder(
+            lambda text: trees.decode_index(gzip.compress(text)), ArtifactRefused, (gzip.decompress(packed),)
+        ),
+        "tree's page": Decoder(
+            lambda text: trees.check_page(gzip.compress(text), ref), ArtifactRefused, (gzip.decompress(page),)
+        ),
+    }
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ later version. The newest chains always stay, so by induction every game remains
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.content.batches import is_batch
 from ringgossip.content.descent import Descent, descent, outlasts_expiry
 from ringgossip.content.record import Record
@@ -62,7 +63,7 @@ def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Coll
     `kept` has the sequences of the last versions of earlier epochs, and of those before a database shrank.
     """
     older = range(0 if expired else bases_to_leave(newest), len(chains))[::-1]
-    if not KINDS[newest.kind].live or is_batch(newest.name):
+    if not KINDS[newest.kind].live or is_batch(newest.name) or is_tree_part(newest.name):
         return list(older)
     if expired:
         return list(older) if goes_at_expiry(newest.kind) else []

@@ -9,7 +9,7 @@ link that is unchanged and up to date.
 
 import contextlib
 import math
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -123,11 +123,14 @@ class Destination:
         self.planner.shared_kinds = {share.kind for share in engine.config.share if share.folder == folder}
         self.batch_ended = trio.Event()  # It is replaced after each batch.
         self._engine = engine
-        self._thread = engine.pools.for_folder()[0]
-        engine.pools.watch(self._thread, folder, "a delivery into")
+        self.thread = engine.pools.for_folder()[0]
+        engine.pools.watch(self.thread, folder, "a delivery into")
         self._orders = Orders(folder, engine)
-        self._games = games(self.planner, self._orders, self._thread)
-        self._announcer = Announcer(self.planner, commands, self._thread, self.problems)
+        self.overlapping_shares = self._orders.overlapping_shares
+        # By kind: returns whether a tree has a slot's path. It may hand the path over instead.
+        self.trees: dict[str, Callable[[DeliveryFolder, Slot], Awaitable[bool]]] = {}
+        self._games = games(self.planner, self._orders, self.thread)
+        self._announcer = Announcer(self.planner, commands, self.thread, self.problems)
         self._files: DeliveryFolder | None = None
         self._open_by = trio.current_time() + OPEN_SECONDS
         self._pending: dict[Slot, _Retry] = {}
@@ -155,12 +158,13 @@ class Destination:
         """Return the copies of databases that are replaced although their readers use a WAL."""
         return [] if self._files is None else [self.folder / path for path in self._files.sharing_journals()]
 
-    def _relative(self, path: Path) -> str:
+    def relative(self, path: Path) -> str:
+        """Return a path below this folder without that; any other as it is."""
         return str(path).removeprefix(f"{self._orders.real}/").removeprefix(f"{self.folder}/")
 
     def entry_above(self, real: Path) -> str | None:
         """Return the delivered path that `real` is, or is inside of. Thread-safe, and does no I/O."""
-        path = self._relative(real)
+        path = self.relative(real)
         while path and not path.startswith("/"):
             if (entry := self.planner.entries.get(path)) is not None and (entry.contents or entry.additions):
                 return path
@@ -169,7 +173,7 @@ class Destination:
 
     def entry_at(self, real: Path) -> DeliveredPath | None:
         """Return the entry of exactly this resolved path."""
-        return self.planner.entries.get(self._relative(real))
+        return self.planner.entries.get(self.relative(real))
 
     def content_at(self, real: Path) -> Target | None:
         """Return what was delivered to exactly this resolved path."""
@@ -196,12 +200,12 @@ class Destination:
         files, path = self._files, self.entry_above(real)
         if files is None or path is None or (entry := self.planner.entries.get(path)) is None:
             return False
-        is_inside = path != self._relative(real) and bool(entry.contents) and not entry.is_away
-        return is_inside or await self._thread.call(partial(files.owns, path))
+        is_inside = path != self.relative(real) and bool(entry.contents) and not entry.is_away
+        return is_inside or await self.thread.call(partial(files.owns, path))
 
     async def open(self) -> DeliveryFolder:
         """Load the ledger, unless that is done. Raises `StoreError`."""
-        return self._files or await self._thread.call(self._open)
+        return self._files or await self.thread.call(self._open)
 
     def _open(self) -> DeliveryFolder:
         if self._files is None:
@@ -223,7 +227,7 @@ class Destination:
     def close(self) -> None:
         """Close the ledger after the job in progress."""
         if self._files is not None:
-            self._thread.submit(self._files.ledger.close, lambda _: None, lambda _: None)
+            self.thread.submit(self._files.ledger.close, lambda _: None, lambda _: None)
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -238,7 +242,7 @@ class Destination:
             entry = self.planner.entry(slot)
             if entry is not None and entry.key == key and entry.is_link and self._orders.is_published(slot):
                 written = self._engine.store.written_replicas
-                if await self._thread.call(partial(files.hand_over, slot.path, written)):
+                if await self.thread.call(partial(files.hand_over, slot.path, written)):
                     return True
                 self.mark(key)
         return False
@@ -280,7 +284,7 @@ class Destination:
         """After startup, schedule a check of those links that need one. New files are delivered meanwhile."""
         remaining = iter(links.items())
         while batch := list(islice(remaining, _SWEEP_PATHS)):
-            changed = set(await self._thread.call(partial(files.changed, [path for _, path in batch])))
+            changed = set(await self.thread.call(partial(files.changed, [path for _, path in batch])))
             for key, path in batch:
                 slot = self.planner.slot_of(key)
                 if (
@@ -377,9 +381,7 @@ class Destination:
         rules = list(map(identity, self.planner.rules))
         rules += [inbox_identity(rule) for rule in self.planner.rules if rule.keeps_until_taken]
         try:
-            self.planner.began = await self._thread.call(
-                partial(files.ledger.apply_rules, rules, wall_time())
-            )
+            self.planner.began = await self.thread.call(partial(files.ledger.apply_rules, rules, wall_time()))
         except OperationFailed as error:
             log.warning("%s; `keep:` may withhold what was published before this start", error)
 
@@ -388,7 +390,7 @@ class Destination:
         async for path, entry in InTurns(list(files.ledger.entries.items())):
             if not entry.subject and self._is_misplaced(path, entry):
                 try:
-                    await self._thread.call(partial(files.remove, path))
+                    await self.thread.call(partial(files.remove, path))
                 except (OSError, OperationFailed) as error:
                     log.warning("%s cannot be removed after its rule changed: %s", self.folder / path, error)
 
@@ -409,15 +411,15 @@ class Destination:
         return record is None or record.size <= _SMALL_BYTES
 
     async def _sweep(self, files: DeliveryFolder) -> None:
-        await self._thread.call(self._orders.locate)
+        await self.thread.call(self._orders.locate)
         entries = files.ledger.entries
         batch = list(islice(self._rounds.turn(), _SWEEP_PATHS))
-        for path in await self._thread.call(partial(files.changed, batch)) if batch else ():
+        for path in await self.thread.call(partial(files.changed, batch)) if batch else ():
             entry = entries.get(path)
             if entry is not None and (slot := self.planner.slot_of(entry.key)) and slot not in self._pending:
                 self.mark(entry.key)
         if files.backups.needs_polls:
-            await self._thread.call(files.backups.poll)
+            await self.thread.call(files.backups.poll)
         await self._games.sweep()
         query = self.planner.query
         for slot in self._waiters:  # No event reports a loss from before this node joined.
@@ -432,7 +434,7 @@ class Destination:
         batch = await self._gather(files)
         jobs = [turn.job for turn in batch if turn.job is not None]
         try:
-            outcomes = await self._thread.call(partial(self._carry_out, files, jobs)) if jobs else []
+            outcomes = await self.thread.call(partial(self._carry_out, files, jobs)) if jobs else []
         except Exception as error:
             outcomes = [error] * len(jobs)
         async for turn, outcome in InTurns(zip(batch, outcomes, strict=True)):
@@ -516,7 +518,7 @@ class Destination:
         self._note_link(slot)
         self._note_for_keep(slot, turn.rule)
         is_due = turn.waiters and slot not in self._pending
-        found = await self._thread.call(partial(self._find, files, slot)) if is_due else None
+        found = await self.thread.call(partial(self._find, files, slot)) if is_due else None
         for waiter in turn.waiters:
             waiter.checks.send_nowait(found)
 
@@ -558,12 +560,12 @@ class Destination:
         """Remove unlisted artifacts of the slot's kind above or below its path; return whether any were."""
         removed = False
         with contextlib.suppress(OSError, OperationFailed):  # The slot is then reported as blocked.
-            for path in await self._thread.call(partial(files.in_the_way, slot.path)):
+            for path in await self.thread.call(partial(files.in_the_way, slot.path)):
                 entry = files.ledger.entries.get(path)
                 if entry is None or path == slot.path or entry.key.kind != slot.kind:
                     continue
                 if self._engine.core.query.is_unlisted(entry.key):
-                    if await self._thread.call(partial(files.remove, path)):
+                    if await self.thread.call(partial(files.remove, path)):
                         log.info("%s is removed: it has ended, and its path is needed", self.folder / path)
                     removed = True
         return removed
@@ -602,14 +604,17 @@ class Destination:
         slot, rule, path = turn.slot, turn.rule, turn.slot.path
         if rule is None:
             return
+        if slot.kind in self.trees and await self.trees[slot.kind](files, slot):
+            self.planner.left_to_tree(slot, trio.current_time())
+            return
         mirrored = self._orders.is_mirrored(slot)
         if turn.before is not None and rule.once:
-            await self._thread.call(partial(files.note_taken, path))
+            await self.thread.call(partial(files.note_taken, path))
         elif turn.before is not None and self._is_restored_original(turn.before):
-            await self._thread.call(partial(files.remove, path))  # An original is only forgotten.
+            await self.thread.call(partial(files.remove, path))  # An original is only forgotten.
         elif turn.before is not None and (mirrored or turn.before.is_away):
             is_recalled = any(waiter.recalls for waiter in turn.waiters)
-            await self._thread.call(partial(files.note_deleted, path, mirrored and not is_recalled))
+            await self.thread.call(partial(files.note_deleted, path, mirrored and not is_recalled))
         now = trio.current_time()
         match self.planner.decide(slot, rule, now, mirrored):
             case WhenMissing.HELD:
@@ -625,11 +630,11 @@ class Destination:
             case WhenMissing.REMOVE if self._has_writer(turn.before):
                 raise Unsettled  # The same; and in a shared folder, the link is about to become the user's.
             case WhenMissing.REMOVE:
-                if slot.kind == "models" and await self._thread.call(partial(files.is_link_target, path)):
+                if slot.kind == "models" and await self.thread.call(partial(files.is_link_target, path)):
                     raise Unsettled
                 if turn.before is not None and turn.before.prefixes:
                     self.planner.schedule(slot)  # One of those may take the path now.
-                if await self._thread.call(partial(files.remove, path)):
+                if await self.thread.call(partial(files.remove, path)):
                     log.info("%s is removed: it has ended, or its replica is gone", self.folder / path)
             case PutVersion(not_before=due) if now < due:
                 self._pending[slot] = _Retry(due)

@@ -47,6 +47,16 @@ class Orders:
             self._shares = [(_resolved(share.folder), share) for share in self._engine.config.share]
             self.real = real
 
+    def overlapping_shares(self) -> dict[ShareFolder, Path]:
+        """Return the `share:` entries at, above or below this folder, with their resolved folders. Blocks."""
+        self.locate()
+        shares = self._shares or ()
+        return {
+            share: top
+            for top, share in shares
+            if top.is_relative_to(self.real) or self.real.is_relative_to(top)
+        }
+
     def shares_at(self, path: str) -> list[ShareFolder]:
         """Return the `share:` entries that would publish a user's file at this path below the folder."""
         target = f"{self.real}/{path}"  # `Path.relative_to` would cost more than a small delivery.

@@ -179,7 +179,7 @@ class Attempts:
             metadata = {**metadata, IS_SYMLINK: True}
         if whole := self.records.whole_version(name, self.settling):
             metadata = {**metadata, PRUNED_FROM: whole}
-        links = self.scanner.links if share.sends_tree else self.scanner.folders.links
+        links = self.scanner.links if share.sends_links else self.scanner.folders.links
         if link_to := links.get(name, ""):
             metadata = {**metadata, **link_metadata(link_to)}
         # The program may have begun its next save since the scan. The rest of this one then joins that.

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from ringgossip._base import clock
 from ringgossip._base.descriptors import open_fd
@@ -63,6 +63,19 @@ def subject_of(path: str) -> str:
 
 def _join(folder: str, name: str) -> str:
     return f"{folder}/{name}" if folder else name
+
+
+class Listed(Protocol):
+    """What `Scanner.examine` asks about a folder. `FolderTree` describes these methods."""
+
+    top: Path
+
+    def has_file(self, path: str) -> bool: ...
+    def is_link(self, path: str) -> bool: ...
+    def is_folder(self, path: str) -> bool: ...
+    def is_empty_folder(self, path: str) -> bool: ...
+    def error_of(self, path: str) -> str: ...
+    def is_open_to(self, selection: Selection, folder: str) -> bool: ...
 
 
 class FolderTree:

@@ -23,7 +23,7 @@ from ringgossip.folders.rules.sharing.early import Completeness, is_candidate, i
 from ringgossip.folders.rules.sharing.settling import ScanFindings, Seen
 from ringgossip.folders.sharing.file_formats import DATABASES, has_checkpoint_format, read_form
 from ringgossip.folders.sharing.interfaces import DeliveredFiles
-from ringgossip.folders.sharing.listing import FolderTree, parent_of
+from ringgossip.folders.sharing.listing import FolderTree, Listed, parent_of
 from ringgossip.folders.sharing.scanning import Findings, OddGames, scan_folder
 from ringgossip.folders.sharing.selection import selection_of
 from ringgossip.folders.sharing.sidecars import Sidecars
@@ -65,7 +65,7 @@ class Scanner(ScanFindings):
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
-        self.links: dict[str, str] = {}  # with `sends_tree`: the symlinks, each with its target
+        self.links: dict[str, str] = {}  # with `sends_links`: the symlinks, each with its target
         self._kept = Findings(
             share=share,
             top=self.top,
@@ -104,7 +104,7 @@ class Scanner(ScanFindings):
         return found
 
     def examine(
-        self, listing: FolderTree, names: Iterable[str], known: Mapping[str, Seen]
+        self, listing: Listed, names: Iterable[str], known: Mapping[str, Seen]
     ) -> tuple[dict[str, Signature], dict[str, str], list[str]]:
         """Like `scan`, for only these names of a kept listing; also return the known ones that are gone.
 
@@ -117,7 +117,7 @@ class Scanner(ScanFindings):
         self.vanished = []
         names = list(names)
         paths = [name for name in names if not marked_folder(name)]
-        if self._share.has_folders:
+        if self._share.has_folders and isinstance(listing, FolderTree):
             paths, inside = self.folders.sort_out(listing, (name.removesuffix("/") for name in names))
             names += [*paths, *inside, *self.folders.found]
             for path in inside:
@@ -130,7 +130,7 @@ class Scanner(ScanFindings):
                 signature = None if selection.ignores(name) else self._examine(listing, name)
                 if signature is not None and not name.endswith(self._share.sidecars):
                     found[name] = signature
-        if self._share.sends_tree:
+        if self._share.sends_links:
             folders = [marked_folder(name) or name for name in names]
             names += (marker for marker in map(marker_of, folders) if marker in known)
             found |= self._empty_folders(listing, folders)
@@ -140,7 +140,7 @@ class Scanner(ScanFindings):
         found = self._finish(found, skipped, known)
         return found, skipped, [name for name in dict.fromkeys(names) if name not in found and name in known]
 
-    def _empty_folders(self, listing: FolderTree, paths: Iterable[str]) -> dict[str, Signature]:
+    def _empty_folders(self, listing: Listed, paths: Iterable[str]) -> dict[str, Signature]:
         """Return the markers of the selected empty folders among these paths."""
         found = {}
         for path in filter(None, paths):
@@ -150,7 +150,7 @@ class Scanner(ScanFindings):
                 found[marker_of(path)] = state
         return found
 
-    def _examine(self, listing: FolderTree, name: str) -> Signature | None:
+    def _examine(self, listing: Listed, name: str) -> Signature | None:
         journals = (name + suffix for suffix in JOURNALS if listing.has_file(name + suffix))
         has_journal = any(is_journal(f"{self.top}/{journal}") for journal in journals)
         if listing.has_file(name):
@@ -164,7 +164,7 @@ class Scanner(ScanFindings):
             return signature
         if error := listing.error_of(name):
             self._kept.skip(name, f"it cannot be read: {error}")
-        elif listing.is_empty_folder(name) and not self._share.sends_tree:
+        elif listing.is_empty_folder(name) and not self._share.sends_links:
             self._kept.skip(name, EMPTY_FOLDER)
         elif has_journal and not listing.is_folder(name):
             self._kept.note_lone_wal(name)

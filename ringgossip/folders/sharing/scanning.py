@@ -102,7 +102,7 @@ def scan_folder(
                 findings.skip(below, f"it cannot be read: {error.strerror}")
             continue
         if below and not entries and selection.matches(below):
-            if not share.sends_tree:
+            if not share.sends_links:
                 findings.skip(below, EMPTY_FOLDER)
             elif (signature := findings.examine_empty_folder(below)) is not None:
                 yield marker_of(below), signature
@@ -180,7 +180,7 @@ class Findings:
         if matches and name in self._selection.credentials:
             self.left_out[name] = CREDENTIALS  # also a link that leads out of the folder
             return None
-        if is_link and matches and share.sends_tree and (link := self._examine_link(name)):
+        if is_link and matches and share.sends_links and (link := self._examine_link(name)):
             return link
         found, why = _examine(path, name, top, matches=matches, is_link=is_link)
         if why is not None:

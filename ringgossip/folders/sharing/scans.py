@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -63,6 +63,17 @@ class Scan:
     def examined(self) -> list[str] | None:
         """The names that a partial scan has covered; None for a whole scan."""
         return None if self.gone is None else [*self.found, *self.gone]
+
+
+class Scans(Protocol):
+    """One way to learn the state of a folder. `PartialScans` describes its methods."""
+
+    events: FolderEvents
+
+    def start(self, nursery: trio.Nursery) -> None: ...
+    def demand_sweep(self) -> int: ...
+    def idle_seconds(self) -> float: ...
+    async def scan(self, *, is_first: bool) -> Scan: ...
 
 
 class DutyCycle:

@@ -32,7 +32,7 @@ from ringgossip.folders.sharing.interfaces import CopyFinder, DeliveredFiles, Fo
 from ringgossip.folders.sharing.names import SharedNames
 from ringgossip.folders.sharing.scanner import Scanner
 from ringgossip.folders.sharing.scanning import reason, selected_among
-from ringgossip.folders.sharing.scans import MANY_FILES, PartialScans, Scan, WholeScans, judges_touches
+from ringgossip.folders.sharing.scans import MANY_FILES, PartialScans, Scan, Scans, WholeScans, judges_touches
 from ringgossip.folders.sharing.sidecars import Sidecars
 from ringgossip.folders.sharing.skipped import DUCKDB_WAL, UNREADABLE_FOLDER, Skipped
 from ringgossip.folders.sharing.tree import Tree
@@ -65,6 +65,7 @@ class FolderParts(NamedTuple):
     sidecars: Sidecars | None  # They are notified of each published file.
     copies: CopyFinder | None  # with `dedupe`
     follower: Callable[[Attempts], Follower]
+    scans: Callable[[Attempts, Callable[[], None]], Scans] | None = None  # if another scanner finds the files
 
 
 class SharedFolder:
@@ -110,11 +111,13 @@ class SharedFolder:
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
         self._changed = trio.Event()
-        self._scans = (
-            WholeScans(self.attempts, self._follower)
-            if tree is None
-            else PartialScans(self.attempts, self._follower, tree, self._wake)
-        )
+        self._scans: Scans
+        if parts.scans is not None:
+            self._scans = parts.scans(self.attempts, self._wake)
+        elif tree is not None:
+            self._scans = PartialScans(self.attempts, self._follower, tree, self._wake)
+        else:
+            self._scans = WholeScans(self.attempts, self._follower)
         self._new_tree = parts.new_tree
         self._touches = Touches()
         self._listen()
@@ -420,6 +423,10 @@ class SharedFolder:
             why = "is open for writing" if settling.seen[names[0]].awaits_writer else "is not published yet"
             report(f"{names[0]} {why}" + f", and {len(names) - 1} more wait" * (len(names) > 1))
             await self._scanned.wait()
+
+    def tree_changes(self) -> tuple[list[str], int, float]:
+        """For a subclass: return some paths that wait for its tree, how many do, and since when."""
+        return [], 0, math.inf
 
     def unreadable_files(self) -> list[str]:
         """Return the selected files that the last scan had to skip."""

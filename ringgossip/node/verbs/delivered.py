@@ -184,12 +184,14 @@ class WaitForAll:
         ask_authors: Callable[[str, dict[str, str], bool], Awaitable[None]],
         until_decided: Callable[[], Awaitable[None]],
         inbox: Inbox | None,
+        has_tree_file: Callable[[], bool],
         set_aside: bool,
     ) -> None:
         """`ask_authors` is `AuthorFolders.wait`, and `until_decided` is that of `Succession`."""
         self._until_decided = until_decided
         self._ask_authors = ask_authors
         self._inbox = inbox
+        self._has_tree_file = has_tree_file
         self._set_aside = set_aside
         self._batches: list[Record] = []  # of a queue, with items that are yet to be delivered
         self._awaited_authors: dict[str, str] = {}  # with the reason
@@ -305,7 +307,7 @@ class WaitForAll:
         return rule is not None and not rule.keeps_until_taken
 
     def _has_a_file(self) -> bool:
-        if self._inbox is not None and self._engine.queues.batches(self._kind):
+        if self._has_tree_file() or (self._inbox is not None and self._engine.queues.batches(self._kind)):
             return True
         files = (key for key in self._readable_keys() if not marked_folder(key.name))
         return any(folder.planner.rule_for(key) for key in files for folder in self._folders)

@@ -6,6 +6,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.batch_text import reword_batches
+from ringgossip._base.tree_names import is_tree_index, is_tree_part
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.games.collecting.reading import Collected, pick
 from ringgossip.games.collector import Collector
@@ -41,6 +42,10 @@ class ListingVerbs:
         else:
             only = origin if isinstance(origin, str) else None
             records = query.with_archived(kind, only) if unlisted else query.listed(kind)
+            # A tree shows as its index.
+            records = (
+                record for record in records if is_tree_index(record.name) or not is_tree_part(record.name)
+            )
         found = (local_artifact(self._engine, record) for record in records)
         return [artifact for artifact in found if artifact.matches(filters)]
 

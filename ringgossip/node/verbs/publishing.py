@@ -8,10 +8,11 @@ from typing import Any
 
 import trio
 
+from ringgossip.checkpoints.observed_folder import ObservedFolder
 from ringgossip.checkpoints.resuming.resume_path import resume_path
 from ringgossip.config.settings import check_terms
 from ringgossip.content.names import is_folder_name
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.user_metadata import describe
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.folders.publishing.publisher import Publication, Publisher
@@ -220,6 +221,7 @@ class PublishingVerbs:
         """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it."""
         self._engine.require_open()
         key = artifact_key(self._engine.core, artifact)
+        await self._versions.in_trees.require_no_entry(key, "delete it from its folder instead")
         return local_artifact(
             self._engine, await self._publisher.withdraw(key, trio.current_time() + timeout, up_to=up_to)
         )
@@ -234,18 +236,26 @@ class PublishingVerbs:
         with trio.move_on_after(timeout):
             for mirror in mirrors:  # The user may have deleted the files a moment ago.
                 await mirror.next_scan()
-            records = {record for mirror in mirrors for record in mirror.expirable()}
-            if dry_run:
-                return {"expired": [], "would_expire": sorted({record.key.text for record in records})}
             engine = self._engine
+            records = {record for mirror in mirrors for record in mirror.expirable()}
+            entries = [
+                ArtifactKey(mirror.share.kind, engine.core.name, name).text
+                for mirror in mirrors
+                if isinstance(mirror, ObservedFolder)
+                for name in await mirror.expire_entries(dry_run=dry_run)
+            ]
+            if dry_run:
+                return {
+                    "expired": [],
+                    "would_expire": sorted({*entries, *(record.key.text for record in records)}),
+                }
             while left := [
                 record for mirror in mirrors for record in mirror.expirable() if record in records
             ]:
                 engine.expire(left)
                 await trio.sleep(_COPIES_POLL)
-            return {
-                "expired": sorted(old.key.text for old in records if engine.core.query.is_unlisted(old.key))
-            }
+            ended = (old.key.text for old in records if engine.core.query.is_unlisted(old.key))
+            return {"expired": sorted({*entries, *ended})}
         raise TimedOut(f"not all deleted names of {path} have expired yet: see `ringgossip status`")
 
     async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
@@ -259,6 +269,7 @@ class PublishingVerbs:
     async def _pin(self, artifact: str, pinned: bool, timeout: float) -> Artifact:
         self._engine.require_open()
         key = artifact_key(self._engine.core, artifact)
+        await self._versions.in_trees.require_no_entry(key, "`ringgossip publish` it first, on its author")
         return local_artifact(
             self._engine, await self._publisher.pin(key, pinned, trio.current_time() + timeout)
         )

@@ -8,6 +8,7 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip._base.text import BUCKET_NAME, names_text
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.checkpoints.resuming.own_saves import OwnSaves, touch_newest
 from ringgossip.checkpoints.resuming.own_steps import OwnSteps
 from ringgossip.checkpoints.rules.mirror.resuming import (
@@ -23,6 +24,7 @@ from ringgossip.content.saves import partners_of
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.folders.delivery.destination import Destination
 from ringgossip.folders.publishing.publisher import Publisher
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.node.author_folders import AuthorFolders
 from ringgossip.node.deliveries import Deliveries
@@ -32,6 +34,7 @@ from ringgossip.node.shares import Shares
 from ringgossip.node.verbs.awaited_holders import wait_for_holders
 from ringgossip.node.verbs.delivered import LocatedVersion, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.verbs.inner_files import wait_inside_folders
+from ringgossip.node.verbs.trees import TreeVerbs
 from ringgossip.protocol.replicas.holdings.bucket_holder import BUCKET
 from ringgossip.protocol.requests.answers import (
     ArrivalRequest,
@@ -71,6 +74,7 @@ class VersionVerbs:
         self._query = engine.core.query
         self._publisher = publisher
         self._warned = ""
+        self.in_trees = TreeVerbs(engine, publisher, deliveries)
 
     async def versions(
         self, kind: str, name: str | None = None, *, origin: str | None = None
@@ -81,6 +85,8 @@ class VersionVerbs:
             self._engine.kind_of(kind), "" if name is None else require_artifact_name(name), origin
         )
         found: list[KeptVersion] = await self._engine.request(request)
+        if is_named_kind(request.kind):
+            found = await self.in_trees.with_versions(request, found)
         return list(map(self._to_version, found))
 
     def _to_version(self, kept: KeptVersion) -> Version:
@@ -110,6 +116,8 @@ class VersionVerbs:
         self._engine.require_open()
         kind, name = self._engine.kind_of(kind), require_artifact_name(name)
         request = WaitRequest(kind, name, origin, newer_than, version, timeout, is_whole=not delivered)
+        if is_named_kind(kind) and not is_tree_part(name):
+            return await self.in_trees.wait_for(request, delivered, self._wait_for_artifact)
         if "/" not in name.removesuffix("/") or KINDS[kind].live:
             return await self._wait_for_artifact(request, delivered)
         return await wait_inside_folders(
@@ -209,6 +217,7 @@ class VersionVerbs:
             ask_authors=self._authors.wait,
             until_decided=self._deliveries.until_decided,
             inbox=self._deliveries.inboxes.get(kind),
+            has_tree_file=partial(self.in_trees.has_a_file, kind),
             set_aside=set_aside,
         )
         if kind == "models":
@@ -254,7 +263,8 @@ class VersionVerbs:
                 "after a restore, see `ringgossip help back-up-keys-and-recover` before you resume"
             )
         notes = own.copies_of_links({found.path: found.record for found in there})
-        return [self._delivered(found, notes.get(found.path) or unread) for found in there]
+        singles = [self._delivered(found, notes.get(found.path) or unread) for found in there]
+        return await self.in_trees.with_all(kind, singles, deadline) if is_named_kind(kind) else singles
 
     async def wait_for_checkpoint(
         self, kind: str, name: str = "", *, after: str = "", timeout: float = 60.0
@@ -383,7 +393,8 @@ class VersionVerbs:
         )
         _require_sequence(request.to)
         deadline = trio.current_time() + request.timeout
-        answer = await self._publisher.roll_back(request)
+        in_tree = await self.in_trees.roll_back(request) if is_named_kind(request.kind) else None
+        answer = in_tree or await self._publisher.roll_back(request)
         late: tuple[str, ...] = ()
         # The named version comes first, so that a warning is about it. A trainer needs the others too.
         for record in sorted(answer.restored, key=lambda record: record != answer.record):

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.passes import rest_after
 from ringgossip._base.remainder_names import source_name
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.batches import is_batch
 from ringgossip.content.counted import (
@@ -98,6 +99,8 @@ class RetentionRules:
     def _matching(self, kind: str, name: str) -> list[RetentionRule]:
         if subject_of(name) != name:
             return []  # Sidecars get their terms from their file, and expire with it.
+        if is_tree_part(name):
+            return []  # The files that a rule matches travel singly.
         is_remainder = KINDS[kind].rescues_games and source_name(name) != name
         if is_remainder or is_extract(ArtifactKey(kind, self._name, name)):
             return []  # It ends with its source, and must not displace a database from `newest`.

@@ -12,6 +12,7 @@ from ringgossip.protocol.core import Draft
 ROLLBACK_OF = "rollback_of"  # in metadata: the version that has this content, as `origin@sequence`
 # Metadata key for the content hash prefix of the author's own file, which the rollback overrides.
 ROLLBACK_OVER = "rollback_over"
+FROM_TREE = "from_tree"  # That version was an entry of a tree, so the signer has brought its bytes.
 _MARKER = ROLLBACK_OF.encode()
 
 
@@ -24,6 +25,7 @@ def rollback_draft(
     """
     metadata = target.metadata
     metadata.pop(ROLLBACK_OVER, None)
+    metadata.pop(FROM_TREE, None)
     metadata[ROLLBACK_OF] = f"{target.origin}@{target.sequence}"
     if own is not None:
         replaced = saved_root(own)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft
+from ringgossip.protocol.catalog.rollback import FROM_TREE, is_rollback, rollback_draft
 from ringgossip.protocol.core import (
     LINK,
     Drop,
@@ -70,11 +70,12 @@ def _on_version_published(m: Machines, record: Record, before: Record | None, no
     out: Out = []
     visible = m.versions.visible(record.key)
     is_content_visible = visible is not None and visible.root == record.root
-    if not is_rollback(record) or is_content_visible:  # A rollback to other content is pulled below.
+    is_pulled = is_rollback(record) and FROM_TREE not in record.metadata
+    if not is_pulled or is_content_visible:  # A rollback to other content is pulled below.
         out += on_copies.on_copy_added(m, record, now)
     out += m.transfer.superseded(record, now)
     out += on_records.on_record_admitted(m, record, before, None, now)
-    if is_rollback(record):
+    if is_pulled:
         out += m.older_versions.offer_rollback(record, m.placement.rollback_sources(record))
         _code, pull_effects = m.fetching.pull(record, PRIORITIES.index("high"), None, now)
         out += pull_effects

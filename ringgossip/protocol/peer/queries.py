@@ -246,6 +246,7 @@ class Queries(MemberQueries):
         self.wants_now_or_later = m.wants.wants_now_or_later
         self.has_only_skipping_holders = m.wants.has_only_skipping_holders
         self.full_quotas = m.quotas.full_accounts
+        self.fits = m.rules.fits  # whether our disk would go on receiving with more bytes
         self.push_plan = m.rules.plan
         self.facts = m.rules.facts  # the metadata that we advertise
 

@@ -22,6 +22,7 @@ from functools import cached_property
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
+from ringgossip._base.tree_names import is_pack, is_tree_part
 from ringgossip.content.batches import is_batch
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
@@ -126,12 +127,22 @@ def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
     filters_of_kind = [wanted for wanted in filters if wanted.kind == record.kind]
     if not filters_of_kind:
         return None
+    if is_tree_part(record.name):
+        return next((wanted for wanted in filters_of_kind if _takes_tree_part(wanted, record)), None)
     name = subject_of(record.name)
     metadata = record.metadata
     for wanted in filters_of_kind:
         if wanted.matches(record.kind, name, metadata):
             return wanted
     return None
+
+
+def _takes_tree_part(wanted: Filter, record: Record) -> bool:
+    """A name does not show which files a pack has. A reader that selects some requests their packs."""
+    is_selective = wanted.delivers and (wanted.match != "*" or bool(wanted.exclude))
+    if is_selective and is_pack(record.name):
+        return False
+    return wanted._replace(match="*", exclude=()).matches(record.kind, record.name, record.metadata)
 
 
 def selects(peer: Candidate, record: Record) -> bool:
@@ -161,6 +172,8 @@ def skips_part_of(peer: Candidate, record: Record) -> bool:
     """
     if selects(peer, record):
         return skipping(peer, record) is not None
+    if is_pack(record.name):
+        return any(wanted.delivers and wanted.kind == record.kind for wanted in peer.filters)
     without_exclude = (wanted._replace(exclude=()) for wanted in peer.filters if wanted.delivers)
     return any(wanted.matches(record.kind, record.name, record.metadata) for wanted in without_exclude)
 

@@ -75,6 +75,14 @@ def has_writer(path: Path) -> bool | None:
     return None
 
 
+def is_open_for_writing(fd: int) -> bool:
+    """Like `has_writer`, for a file that is open, on a disk that `has_leases`. False if that is unknown."""
+    try:
+        return refuses_lease(fd, fcntl.F_RDLCK)
+    except OSError:  # It belongs to another user.
+        return False
+
+
 def why_readers_are_unknown(folder: Path) -> str:
     """Return why `is_in_use` has no answer for the databases in `folder`, or "" if it has one."""
     with open_fd(folder, os.O_RDONLY | os.O_CLOEXEC) as fd:

@@ -73,12 +73,12 @@ _DATA_SUFFIXES: Final = {Area.RUN: _TABLES, Area.RUN_DATA: (*_TABLES, ".json", "
 
 def secret_scope(kind: str, name: str, source: Path) -> Scope:
     """Return the scope of a file that is published as `name` from the user's path `source`."""
-    return scope_in(_area_of_share(kind, name, source), name)
+    return scope_in(area_of_share(kind, name, source), name)
 
 
 def area_of(kind: str, name: str, source: Path) -> Area:
     """Return the area of a folder that is published whole as `name` from the user's path `source`."""
-    return _area_below(_area_of_share(kind, name, source), name)
+    return _area_below(area_of_share(kind, name, source), name)
 
 
 def scope_in(area: Area, path: str) -> Scope:
@@ -93,7 +93,8 @@ def scope_in(area: Area, path: str) -> Scope:
     return Scope.DATA if suffix.lower() in _DATA_SUFFIXES[_area_below(area, stem)] else Scope.RUN
 
 
-def _area_of_share(kind: str, name: str, source: Path) -> Area:
+def area_of_share(kind: str, name: str, source: Path) -> Area:
+    """Return the area of the folder in which `name` begins, which is published from `source`."""
     if not KINDS[kind].may_have_run_files:
         return Area.DATA_SET
     by_folder = _last_word(_shared_folder(name, source), _FOLDER_WORDS)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip._base.folder_markers import marked_folder
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.content.batches import CHUNK_BYTES, is_batch
 from ringgossip.content.descent import descent
 from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
@@ -174,7 +175,7 @@ class Publishing:
     def take_over(
         self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar], node: str = ""
     ) -> Prepared:
-        """Like `prepare`, for a database or a batch that this peer has written; the file becomes our copy.
+        """Like `prepare`, for a file that this peer has written, such as a batch. The file becomes our copy.
 
         The version has no source, so it takes its space once, and is never released as a deleted file.
         Given this `node`'s name, it is stored like a replica, so that programs can read it through a link.
@@ -185,7 +186,9 @@ class Publishing:
             chunk_size = KINDS[kind].chunk_size
             with path.open("rb") as lines:
                 facts = {"games_total": sum(1 for line in lines if line.strip())}
-        elif not is_batch(name):
+        elif is_named_kind(kind):  # A batch, a part of a tree, or one of its files that is rolled back.
+            chunk_size = CHUNK_BYTES if is_batch(name) or is_tree_part(name) else KINDS[kind].chunk_size
+        else:
             chunk_size = KINDS[kind].chunk_size
             with contextlib.closing(open_reading(path)) as database:
                 facts = dict(inspection_of(count_games(database)).facts)

@@ -13,9 +13,8 @@ successors, and `joint_steps.py` has the rule for checkpoints that several machi
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator
-from functools import cache, partial
+from functools import partial
 
-from ringgossip._base.folder_markers import marked_folder
 from ringgossip.checkpoints.rules.mirror.absences import GRACE, Absences, Deletion
 from ringgossip.checkpoints.rules.mirror.additions import Additions
 from ringgossip.checkpoints.rules.mirror.joint_steps import step_of_deleted, with_other_machines
@@ -31,7 +30,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.order import folders_above, pattern_of
 from ringgossip.content.parts import is_text
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import GROWING, Record
+from ringgossip.content.record import Record
 from ringgossip.content.series import series_of
 from ringgossip.content.steps import Step
 from ringgossip.folders.rules.sharing.settling import Seen, Settling
@@ -39,6 +38,9 @@ from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose
+
+# Returns what must be safe before a deleted name ends; None while its deletion does not count.
+StandIns = Callable[[str], list[Record] | None]
 
 
 class DeletionPolicy:
@@ -51,7 +53,7 @@ class DeletionPolicy:
         self._absences = absences
         self._additions = Additions()
         self._current_save: Save | None = None
-        self._kept_files_at_start: bool | None = None  # whether the first scan found a published file
+        self.stand_ins: StandIns | None = None  # set if the mirror has a tree
         self._unpublished: dict[str, None] = {}  # names in the folder that `_additions` still lacks
         self._past_deletions: set[str] = set()  # names that it may have to forget
 
@@ -60,8 +62,6 @@ class DeletionPolicy:
     ) -> None:
         """Note the current save, and when each file was added, including the just deleted `missing` ones."""
         self._current_save = save
-        if self._kept_files_at_start is None and settling.seen:
-            self._kept_files_at_start = any(seen.is_original for seen in settling.seen.values())
         for deletion in filter(None, map(self._absences.deleted.get, missing)):
             self._additions.note(deletion.record)
         unpublished: dict[str, None] = {}
@@ -95,14 +95,12 @@ class DeletionPolicy:
         if in_the_way := self._in_the_way(settling, deleted):
             yield Replacement(list(in_the_way), ReplacementState.REPLACED, [])
             deleted = [record for record in deleted if record not in in_the_way]
+        if self.stand_ins is not None:
+            yield from self._verdicts_of_tree(deleted, self.stand_ins)
+            return
         related = self._related(deleted)
         present = filter(None, (self._record_on_disk(settling, name) for name in related))
-        is_named = is_named_kind(self._share.kind)
-        written_since = cache(partial(self._written_since, settling))
         files = {record.name: self._file(record) for record in (*present, *deleted)}
-        in_folder = (file for file in files.values() if not file.is_deleted and _is_data(file.record))
-        by_age = sorted(in_folder if is_named else (), key=lambda file: file.added_at)
-        latest_data = {pattern_of(file.record.name): file for file in by_age}
         is_data = self._share.kind != "models"
         successors = Successors(files.values(), partial(self._records_in, settling), is_data=is_data)
 
@@ -134,11 +132,7 @@ class DeletionPolicy:
             series = {series_of(file.record.name) for file in gone}
             is_followed = any(latest.get(series_of(file.record.name), 0) > file.added_at for file in gone)
             # Remember a new series: the program may delete its first checkpoint before that is uploaded.
-            if is_named and not deletion.replaced_by:
-                deletion.replaced_by = self._replacing_data(gone, latest_data, written_since)
-            for new_save in (
-                () if deletion.replaced_by or is_named else self._new_saves(settling, deletion, files)
-            ):
+            for new_save in () if deletion.replaced_by else self._new_saves(settling, deletion, files):
                 # If a killed save has followed, the folder was not emptied, and another job replaces nothing.
                 if not is_followed or any(series_of(new.record.name) in series for new in new_save.files):
                     deletion.replaced_by = deletion.replaced_by or successors.in_new_save(gone, new_save)
@@ -181,48 +175,17 @@ class DeletionPolicy:
             if f"{record.name}/" in needed or not blocked.isdisjoint(folders_above(record.name))
         )
 
-    def _replacing_data(
-        self, gone: list[File], latest: dict[str, File], written_since: Callable[[float], list[Record] | None]
-    ) -> list[Record]:
-        """Return the successors of deleted files under a name of the user's own, however few or small.
-
-        A data set is rebuilt in two shards instead of three. The new ones may be written with or after the
-        deletion, under any name, or earlier under names like the old ones. `latest` is by pattern.
-        """
-        deletion = self._absences.deleted[gone[0].record.name]
-        since = deletion.at
-        if deletion.save is not None and deletion.save.files:
-            since = min(since, max(deletion.save.began_at, deletion.at - LONGEST_WAIT))
-        written = written_since(since)
-        if written is None:
-            return []
-        # If no file has outlasted the time without a peer, the disk with the data may not be mounted.
-        if written and (deletion.save is not None or self._kept_files_at_start):
-            return written
-        alike = filter(None, map(latest.get, dict.fromkeys(pattern_of(file.record.name) for file in gone)))
-        modified_ns = max(file.record.attrs.modified_ns for file in gone)
-        later = (file.record for file in alike if file.added_at > gone[0].added_at)
-        return [record for record in later if record.attrs.modified_ns > modified_ns]
-
-    def _written_since(self, settling: Settling, since: float) -> list[Record] | None:
-        """Return the finished files that we have published from this time on.
-
-        Return None while one from the first minute is unpublished or truncated: a rebuild that is killed must
-        not take the old shards with it.
-        """
-        written = []
-        since_ms = self._milliseconds(since)
-        for name, seen in settling.seen.items():
-            if seen.since < since or seen.is_growing:
-                continue
-            is_unsent = seen.is_truncated or seen.done != seen.signature
-            if is_unsent and seen.since < since + LONGEST_WAIT:
-                return None
-            record = None if seen.preexisting else self._record_on_disk(settling, name)
-            is_new = record is not None and record.attrs.published_at >= since_ms
-            if record is not None and is_new and record.origin == self._core.name and _is_data(record):
-                written.append(record)
-        return written
+    def _verdicts_of_tree(self, deleted: list[Record], stand_ins: StandIns) -> Iterator[Replacement]:
+        """A data set's tree decides which deletions count. What was written with them must be safe first."""
+        groups: dict[int, tuple[list[Record] | None, list[Record]]] = {}
+        for record in deleted:
+            written = stand_ins(record.name)
+            groups.setdefault(id(written), (written, []))[1].append(record)
+        for written, records in groups.values():
+            verdict = Replacement(records, ReplacementState.NO_SUCCESSOR, [])
+            if written is not None:
+                verdict = self._replaced_by(verdict, written)._replace(is_of_series=False)
+            yield verdict
 
     def _related(self, deleted: list[Record]) -> list[str]:
         """Return the names that may stand in for deleted ones. The folder may have 200,000 others."""
@@ -483,11 +446,6 @@ class DeletionPolicy:
             if is_this_file and not self._query.unlisted(record):
                 return record
         return None
-
-
-def _is_data(record: Record) -> bool:
-    """Return False for a growing log, and for an empty folder, which `rm train/*` leaves behind."""
-    return GROWING not in record.metadata and not marked_folder(record.name)
 
 
 def _like_deleted(names: Iterable[str], verdict: Replacement) -> list[str]:

@@ -32,7 +32,7 @@ from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from ringgossip.checkpoints.rules.mirror.absences import GRACE, Absences
-from ringgossip.checkpoints.rules.mirror.deletion_policy import DeletionPolicy
+from ringgossip.checkpoints.rules.mirror.deletion_policy import DeletionPolicy, StandIns
 from ringgossip.checkpoints.rules.mirror.mirror_report import NAMED, NOT_OURS, OWED, REASONS, MirrorReport
 from ringgossip.checkpoints.rules.mirror.own_copies import OwnCopies, lacks_room_for_a_save
 from ringgossip.checkpoints.rules.mirror.replacing import Replacement, ReplacementState
@@ -87,6 +87,10 @@ class Mirror:
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
         # Those of `needed_by_job` that must outlast a restart. The caller copies them into the store.
         self.stranded: list[Record] = []
+
+    def follow_tree(self, stand_ins: StandIns) -> None:
+        """Let the mirror's tree decide which deletions count."""
+        self._policy.stand_ins = stand_ins
 
     @property
     def may_hold_space(self) -> bool:
@@ -301,7 +305,8 @@ def _tombstone_attrs(record: Record, verdict: Replacement, *, is_rotation: bool)
     """
     how = Replaced.BY_PATTERN if verdict.is_of_series else Replaced.BY_OTHER_NAMES
     successors = verdict.successors[:MAX_NAMED]
-    return tombstone_attrs(record, how if is_rotation else Replaced.BY_NOTHING, successors)
+    is_replaced = is_rotation and (verdict.is_of_series or bool(successors))
+    return tombstone_attrs(record, how if is_replaced else Replaced.BY_NOTHING, successors)
 
 
 def _tombstone_of_renamed(record: Record) -> VersionAttributes:

@@ -34,9 +34,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.batches import is_batch
-from ringgossip.content.named_paths import named_path
+from ringgossip.content.named_paths import link_text, named_path
 from ringgossip.content.order import is_older, pattern_of
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, is_executable
@@ -130,8 +131,8 @@ class Planner:
 
     def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
         """Return the first rule that matches a name or, for a folder like `best-0.9/`, a file inside it."""
-        if is_batch(name.name):
-            return None  # `queues/inbox.py` delivers its items.
+        if is_batch(name.name) or is_tree_part(name.name):
+            return None  # `queues/` and `trees/` deliver what is in these.
         by_name = (rule for rule in self.rules if rule.matches(name.kind, name.name))
         by_content = (rule for rule in self.rules if self._scored.matches(rule, name))
         return next(by_name, None) or next(by_content, None)
@@ -266,7 +267,21 @@ class Planner:
             return True
         entry = self.entry(slot)
         rule = self.rule_for(slot)
-        return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))
+        if entry is None or rule is None:
+            return False
+        return (rule.once or entry.is_away) and (
+            entry.was_taken(record) or self._was_taken_as_copy(entry, record)
+        )
+
+    def _was_taken_as_copy(self, entry: DeliveredPath, link: Record) -> bool:
+        """Return whether a program took the file behind a symlink, under the link's name.
+
+        An author sends a copy until it sends the link's target too, and so did 0.12.0.
+        """
+        if not entry.taken or not link_text(link):
+            return False
+        target = self.query.record(link.key._replace(name=named_path(link)))
+        return target is not None and target.root.hex() in entry.taken
 
     def is_withheld(self, slot: Slot, now: float) -> bool:
         """Return whether a slot will stay empty, as when other files of its checkpoint cannot be fetched."""
@@ -441,6 +456,8 @@ class Planner:
             and self._twins.is_in_doubt(chosen, now)
         ):
             chosen = WhenMissing.LATER
+        if isinstance(chosen, Record) and rule.once and entry and self._was_taken_as_copy(entry, chosen):
+            chosen = WhenMissing.LEAVE
         if chosen is WhenMissing.REMOVE and self.inbox.keeps(slot, entry):
             chosen = WhenMissing.LEAVE
         is_of_a_save = isinstance(chosen, Record) and self._saves.is_of_a_save(chosen, now)
@@ -588,6 +605,13 @@ class Planner:
         else:
             self.users[slot.path] = record
         self._renames.placed(slot, record)
+
+    def left_to_tree(self, slot: Slot, now: float) -> None:
+        """Note that a tree's later file, or its copy for a symlink, stands in for a slot's version."""
+        self._order.decided(slot, now)
+        self._saves.forget(slot)
+        if (record := self.query.winning_version_at(slot)) is not None:
+            self.users[slot.path] = record
 
     def not_placed(self, slot: Slot) -> None:
         """Note that no file of the user's stands in for a version, as after a failed `PutVersion`."""

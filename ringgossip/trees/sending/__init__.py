@@ -1,0 +1,1 @@
+"""The author's side: from a mirrored folder to a signed tree."""

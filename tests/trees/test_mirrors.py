@@ -1,0 +1,544 @@
+"""A mirror under a custom kind sends one tree. Real peers in virtual time."""
+
+import os
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from unittest import mock
+
+import pytest
+import trio
+
+from ringgossip.bucket import restore
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.trees.delivery.placing import Placing
+from ringgossip.trees.rules import packs as pack_rules
+from ringgossip.trees.rules import tree as tree_rules
+from ringgossip.trees.rules.format import SMALL_BYTES
+from tests.helpers.virtual import virtual_time
+from tests.helpers.virtual.scenarios import on, problems
+from tests.trees.folders import (
+    AUTHOR,
+    DATA,
+    READER,
+    are_equal,
+    files,
+    has_files,
+    held_packs,
+    listed,
+    packs,
+    reader,
+    singles,
+    top,
+    tree,
+    until_is,
+    write,
+)
+
+pytestmark = [pytest.mark.linux, pytest.mark.slow]
+
+LARGE = bytes(SMALL_BYTES + 1)
+WORKER = AUTHOR | {"command": "join"}
+pair = on(a=AUTHOR, b=READER)
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    monkeypatch.setattr(pack_rules, "PACK_FILES", 8)
+    monkeypatch.setattr(pack_rules, "MAX_SMALL_PACKS", 4)
+    monkeypatch.setattr(tree_rules, "PAGE_ENTRIES", 16)
+
+
+def fill(machine, count=80):
+    return [write(machine, f"class-{number % 10}/{number}.bin") for number in range(count)]
+
+
+async def lose_data_folder(start, machine):
+    await machine.stop()
+    shutil.rmtree(machine.config().data)
+    await start(machine)
+
+
+# --- what travels ---------------------------------------------------------------------------------
+
+
+@pair
+async def test_small_files_have_no_records_and_a_change_writes_only_its_file(start, a, b):
+    fill(a)
+    assert len(await b.peer.wait_for_all("dataset")) == 80
+    assert tree(b) == tree(a) and not singles(b) and len(b.peer.artifacts("dataset")) == 1
+    before, inodes = set(listed(b)), {file: file.stat().st_ino for file in top(b).rglob("*.bin")}
+    write(a, "class-3/3.bin", b"\0changed")
+    await are_equal(a, b)
+    assert len(set(listed(b)) - before) == 3  # a pack, a page and the index
+    assert [file.name for file in inodes if file.stat().st_ino != inodes[file]] == ["3.bin"]
+
+
+@pair
+async def test_restart_of_both_publishes_and_writes_nothing(start, a, b):
+    fill(a)
+    await are_equal(a, b)
+    await trio.sleep(10)
+    before = set(listed(b)), {file: file.stat().st_ctime_ns for file in top(b).rglob("*")}
+    for machine in (a, b):
+        await machine.stop()
+        await start(machine)
+    await b.peer.wait_for_all("dataset")
+    assert (set(listed(b)), {file: file.stat().st_ctime_ns for file in top(b).rglob("*")}) == before
+
+
+@pair
+async def test_dead_packs_do_not_pile_up(start, a, b):
+    fill(a, 40)
+    for number in range(40):
+        write(a, f"class-{number % 10}/{number}.bin", b"\0again %d" % number)
+        await trio.sleep(7)
+    await are_equal(a, b)
+    await trio.sleep(10)
+    assert sum(pack.size for pack in packs(a)) <= 2 * sum(map(len, files(a).values()))
+    assert len(packs(a)) <= 20 + 4
+
+
+@pair
+async def test_logs_databases_and_large_files_go_singly(start, a, b):
+    write(a, "log.txt", b"first line\n")
+    write(a, "plain")
+    await are_equal(a, b)
+    inode = (top(b) / "plain").stat().st_ino
+    with (top(a) / "log.txt").open("ab") as log:
+        log.write(b"second line\n")
+    with closing(sqlite3.connect(top(a) / "labels")) as database:
+        database.execute("CREATE TABLE labels (name)")
+    await until_is(
+        lambda: (files(b).get("log.txt"), "labels" in files(b)), lambda: (b"first line\nsecond line\n", True)
+    )
+    write(a, "large", LARGE)
+    await until_is(lambda: singles(b), lambda: {"log.txt", "labels", "large"})
+    for name in ("log.txt", "labels", "large"):
+        (top(a) / name).unlink()
+    await has_files(b, files(a))
+    assert (top(b) / "plain").stat().st_ino == inode and not problems(b).keys() & {"not_delivered"}
+
+
+@pair
+async def test_success_marker_follows_large_and_small_parts(start, a, b):
+    fill(a, 100)
+    write(a, "large", LARGE)
+    (top(a) / "_SUCCESS").touch()
+    virtual_time.touch(top(a) / "_SUCCESS")
+    while not (top(b) / "_SUCCESS").exists():
+        await trio.sleep(0.01)
+    assert "_SUCCESS" not in singles(b) and tree(b) == tree(a)
+
+
+@pair
+async def test_secrets_and_truncated_files_stay_and_keep_their_last_entry(start, a, b):
+    write(a, "meta.json", b'{"rows": 1}')
+    await are_equal(a, b)
+    write(a, "meta.json", b'{"rows": [1, ')
+    write(a, ".env", b"PASSWORD=1")
+    write(
+        a,
+        "key",
+        b"-----BEGIN OPENSSH PRIVATE KEY-----\n"
+        + b"b3BlbnNzaC1rZXktdjEAAAAABG5vbmUAAAAEbm9uZQAAAAAAAAABAAAAMwAAAAtz\n" * 5,
+    )
+    write(a, "plain")
+    await has_files(b, {"meta.json": b'{"rows": 1}', "plain": b"\0plain"})
+    await trio.sleep(70)
+    assert files(b) == {"meta.json": b'{"rows": 1}', "plain": b"\0plain"}
+    assert "meta.json" in problems(a)["not_published"]
+    write(a, "meta.json", b'{"rows": [1, 2]}')
+    await has_files(b, {"meta.json": b'{"rows": [1, 2]}', "plain": b"\0plain"})
+
+
+@on(a=AUTHOR | {"copies": 1}, full=READER, b=reader(match="class-3/*") | {"ephemeral": True})
+async def test_reader_that_selects_a_tenth_downloads_a_tenth(start, a, full, b):
+    fill(a, 160)
+    await b.peer.wait_for_all("dataset")
+    await trio.sleep(30)
+    assert files(b) == {name: content for name, content in files(a).items() if name.startswith("class-3/")}
+    assert (len(held_packs(b)), len(packs(b))) == (2, 20)
+
+
+@on(a=AUTHOR, b=READER, limited=READER | {"reads": "dataset:public/*"})
+async def test_member_that_may_read_some_names_gets_those_and_no_pack(start, a, b, limited):
+    write(a, "public/a")
+    write(a, "private/b")
+    await are_equal(a, b)
+    await limited.peer.wait_for_all("dataset")
+    assert files(limited) == {"public/a": b"\0public/a"} and packs(b)
+    query = limited.peer._engine.core.query
+    assert [record.name for record in listed(limited) if query.holds(record)] == ["public/a"]
+
+
+@on(a=AUTHOR | {"retention": [DATA | {"match": "short/*", "seconds": 60}]}, b=READER)
+async def test_retention_ends_only_the_files_that_it_matches(start, a, b):
+    write(a, "short/a")
+    write(a, "long/b")
+    await are_equal(a, b)
+    await trio.sleep(120)
+    await has_files(b, {"long/b": b"\0long/b"})
+
+
+# --- deletions ------------------------------------------------------------------------------------
+
+
+@pair
+async def test_deletion_spreads_and_the_version_before_comes_back(start, a, b):
+    fill(a)
+    await are_equal(a, b)
+    await trio.sleep(10)
+    whole = tree(b)
+    for number in range(1, 10):
+        shutil.rmtree(top(a) / f"class-{number}")
+    await are_equal(a, b)
+    await trio.sleep(30)
+    assert len(packs(a)) < 3
+    await a.peer.rollback("dataset", "class-1", to=1)
+    await until_is(lambda: len(files(b)), lambda: 16)
+    await a.peer.rollback("dataset", "class-2/2.bin", to=1, save=True)
+    await until_is(lambda: tree(b), lambda: whole)
+    await a.stop()
+    await start(a)
+    await trio.sleep(20)
+    assert tree(b) == whole and "left_behind" in problems(a)
+    assert len((await a.peer.expire(top(a)))["expired"]) == 72
+    await are_equal(a, b)
+
+
+@pair
+async def test_missing_folder_and_changed_match_delete_nothing(start, a, b):
+    fill(a, 20)
+    await are_equal(a, b)
+    whole = tree(b)
+    top(a).rename(a.work / "away")
+    await trio.sleep(80)
+    (a.work / "away").rename(top(a))
+    await a.stop()
+    a.settings["share"] = [DATA | {"mirror": True, "match": "class-1/*"}]
+    (top(a) / "class-2/2.bin").unlink()
+    await start(a)
+    await trio.sleep(80)
+    assert tree(b) == whole
+
+
+@pair
+async def test_other_folder_at_the_start_deletes_nothing(start, a, b):
+    fill(a, 20)
+    write(a, "large", LARGE)
+    await are_equal(a, b)
+    whole = files(b)
+    await a.stop()
+    top(a).rename(a.work / "unmounted")
+    write(a, "notes")
+    await start(a)
+    await has_files(b, whole | {"notes": b"\0notes"})
+    await trio.sleep(80)
+    assert files(b) == whole | {"notes": b"\0notes"}
+
+
+@pair
+async def test_killed_rebuild_keeps_the_old_shards(start, a, b):
+    old = write(a, "part-1.json", b'{"rows": 1}')
+    write(a, "README")
+    await are_equal(a, b)
+    whole = tree(b)
+    old.unlink()
+    write(a, "all.json", b'{"rows": [1, ')
+    await trio.sleep(150)
+    assert tree(b) == whole
+    write(a, "all.json", b'{"rows": [1, 2]}')
+    await are_equal(a, b)
+
+
+# --- losses ---------------------------------------------------------------------------------------
+
+
+@pair
+async def test_author_that_has_lost_all_deletes_nothing(start, a, b):
+    fill(a, 20)
+    await are_equal(a, b)
+    await trio.sleep(10)
+    whole = files(b)
+    await a.stop()
+    shutil.rmtree(top(a))
+    write(a, "new")
+    await lose_data_folder(start, a)
+    await has_files(b, whole | {"new": b"\0new"})
+
+
+@on(a=AUTHOR | READER, b=READER)
+async def test_restored_author_gets_its_files_back_and_its_deletions_stay(start, a, b):
+    fill(a, 20)
+    await are_equal(a, b)
+    await trio.sleep(10)
+    await a.stop()
+    shutil.rmtree(top(a))
+    await lose_data_folder(start, a)
+    await until_is(lambda: tree(a), lambda: tree(b))
+    await trio.sleep(20)
+    (top(a) / "class-1/1.bin").unlink()
+    await trio.sleep(30)
+    assert len(files(b)) == 19 and tree(a) == tree(b)
+
+
+@pair
+async def test_reader_that_has_lost_its_data_folder_goes_on(start, a, b):
+    fill(a, 20)
+    await are_equal(a, b)
+    await lose_data_folder(start, b)
+    await b.peer.wait_for_all("dataset")
+    write(a, "class-1/1.bin", b"\0changed")
+    (top(a) / "class-2/2.bin").unlink()
+    await are_equal(a, b)
+
+
+@on(a=AUTHOR, b=READER, late=READER)
+async def test_files_of_a_lost_author_reach_a_new_reader(start, a, b, late):
+    await late.stop()
+    fill(a)
+    await b.peer.wait_for_all("dataset")
+    await a.stop()
+    await start(late)
+    await late.peer.wait_for_all("dataset", timeout=120)
+    assert tree(late) == tree(a)
+
+
+@on(a=AUTHOR | {"bucket": {"interval_seconds": 1}}, b=READER | {"bucket": {}})
+async def test_bucket_has_the_tree_for_readers_and_for_its_script(start, a, b):
+    await b.stop()
+    (bucket := a.disk.with_name("bucket")).mkdir(exist_ok=True)
+    fill(a, 20)[0].chmod(0o755)
+    (top(a) / "empty").mkdir()
+    (top(a) / "link").symlink_to("class-1/1.bin")
+    await trio.sleep(20)
+    write(a, "class-1/1.bin", b"\0changed")
+    assert (await a.peer.drain()).complete
+    await a.stop()
+    assert restore.main([str(bucket), "dataset/a/class-1/1.bin", str(a.disk / "one")]) is None
+    assert (a.disk / "one").read_bytes() == b"\0changed"
+    assert restore.main([str(bucket), "dataset/a", str(top(b))]) is None
+    assert tree(b) == tree(a)
+    shutil.rmtree(top(b))
+    await start(b)
+    await are_equal(a, b)
+
+
+# --- the reader's folder --------------------------------------------------------------------------
+
+
+@pair
+async def test_users_file_is_neither_overwritten_nor_deleted(start, a, b):
+    for name in ("changed", "deleted", "kept"):
+        write(a, name)
+    await are_equal(a, b)
+    for name in ("changed", "deleted", "new"):
+        write(b, name, b"the user's")
+    write(a, "changed", b"\0again")
+    write(a, "new")
+    (top(a) / "deleted").unlink()
+    with pytest.raises(TimedOut, match="move it away"):
+        await b.peer.wait_for_all("dataset", timeout=30)
+    assert files(b) == dict.fromkeys(("changed", "deleted", "new"), b"the user's") | {"kept": b"\0kept"}
+    assert "not_delivered" in problems(b)
+    for name in ("changed", "deleted", "new"):
+        (top(b) / name).unlink()
+    await are_equal(a, b)
+    assert "not_delivered" not in problems(b)
+
+
+@on(a=AUTHOR, b=reader(replace=True))
+async def test_replace_keeps_a_backup(start, a, b):
+    write(b, "file", b"the user's")
+    write(a, "file")
+    await b.peer.wait_for_all("dataset")
+    assert sorted(files(b).values()) == [b"\0file", b"the user's"] and files(b)["file"] == b"\0file"
+
+
+@pair
+async def test_nothing_is_written_through_a_symlink(start, a, b):
+    (outside := b.work / "outside").mkdir()
+    top(b).mkdir(exist_ok=True)
+    (top(b) / "folder").symlink_to(outside)
+    write(a, "folder/inner/file")
+    with pytest.raises(TimedOut, match="symlink"):
+        await b.peer.wait_for_all("dataset", timeout=30)
+    assert not list(outside.iterdir())
+
+
+@on(a=AUTHOR, b=reader(once=True))
+async def test_inbox_that_joins_later_gets_each_entry_once(start, a, b):
+    await b.stop()
+    await trio.sleep(60)
+    write(a, "taken")
+    write(a, "log", b"line 1\n")
+    await until_is(lambda: len(packs(a)), lambda: 1)
+    await start(b)
+    await are_equal(a, b)
+    shutil.rmtree(top(b))
+    await b.stop()
+    await start(b)
+    write(a, "log", b"line 1\nline 2\n")
+    await has_files(b, {"log": b"line 1\nline 2\n"})
+    await trio.sleep(30)
+    assert files(b).keys() == {"log"}
+
+
+@pair
+async def test_command_runs_for_each_file(start, a, b):
+    await b.stop()
+    b.settings["deliver"] = [DATA | {"run": ["true"]}]
+    with mock.patch("ringgossip.folders.delivery.commands.Commands.add") as add:
+        await start(b)
+        fill(a, 3)
+        await are_equal(a, b)
+    assert sorted(call.args[0].path for call in add.call_args_list) == sorted(top(b).rglob("*.bin"))
+
+
+@on(t={"command": "start", "may": "dataset"} | READER, x=WORKER, y=WORKER, z=WORKER)
+async def test_workers_trees_never_hide_each_others_files(start, t, x, y, z):
+    write(x, "part", b"\0x")
+    await t.peer.wait_for_all("dataset")
+    await x.stop(cleanly=True)
+    write(y, "part", b"\0y")
+    write(z, "part", b"\0x")
+    await t.peer.wait_for_all("dataset")
+    expected = {"part": b"\0x", f"{y.peer.name}/part": b"\0y"}
+    assert files(t) == expected
+    await t.stop()
+    await start(t)
+    await trio.sleep(30)
+    assert files(t) == expected
+
+
+@on(old=AUTHOR, new=AUTHOR | READER, b=READER)
+async def test_second_trainer_takes_over_a_lost_ones_data_set(start, old, new, b):
+    for name in ("changed", "deleted", "kept"):
+        write(old, name)
+    await are_equal(old, new)
+    await trio.sleep(20)
+    assert not [record for record in listed(b) if record.origin == "new"]
+    await old.stop()
+    await trio.sleep(60)
+    write(new, "changed", b"\0new")
+    (top(new) / "deleted").unlink()
+    await has_files(b, {"changed": b"\0new", "kept": b"\0kept"})
+    assert files(new) == files(b)
+
+
+# --- one file -------------------------------------------------------------------------------------
+
+
+@pair
+async def test_one_file_can_be_awaited_listed_and_rolled_back(start, a, b):
+    write(a, "other")
+    write(a, "prompts/system", b"\0good")
+    good = await b.peer.wait_for("dataset", "prompts/system")
+    assert Path(good.path).read_bytes() == b"\0good"
+    write(a, "prompts/system", b"\0bad")
+    bad = await b.peer.wait_for("dataset", "prompts/system", newer_than=good.sequence, delivered=True)
+    assert bad.path == str(top(b) / "prompts/system") and files(b)["prompts/system"] == b"\0bad"
+    await trio.sleep(20)
+    versions = await a.peer.versions("dataset", "prompts/system")
+    assert [version.sequence for version in versions] == [bad.sequence, good.sequence]
+    with pytest.raises(UsageError, match="in a tree"):
+        await a.peer.pin("dataset/a/prompts/system")
+    with pytest.raises(OperationFailed, match="only a can"):
+        await b.peer.rollback("dataset", "prompts/system", to=good.sequence)
+    await a.peer.rollback("dataset", "prompts/system", to=good.sequence)
+    await until_is(lambda: files(b)["prompts/system"], lambda: b"\0good")
+    await a.stop()
+    await start(a)
+    await trio.sleep(30)
+    assert files(b)["prompts/system"] == b"\0good"
+    write(a, "prompts/system", b"\0better")
+    await are_equal(a, b)
+
+
+async def link_gives_its_targets_bytes(start, a, b):
+    for content in (b"\0small", LARGE):
+        write(a, name := f"part-{len(content)}", content)
+        (top(a) / "current").unlink(missing_ok=True)
+        (top(a) / "current").symlink_to(name)
+        await b.peer.wait_for_all("dataset")
+        assert tree(b) == {"current": (content, False)}
+        for delivered in (True, False):
+            found = await b.peer.wait_for("dataset", "current", delivered=delivered)
+            assert Path(found.path).read_bytes() == content
+
+
+test_link_of_a_mirror_arrives_as_a_copy = on(a=AUTHOR, b=reader(match="current"))(
+    link_gives_its_targets_bytes
+)
+test_link_of_a_share_too = on(a={"share": [DATA]}, b=reader(match="current"))(link_gives_its_targets_bytes)
+
+
+# --- random edits and kills -----------------------------------------------------------------------
+
+
+def edit(random: Random, machine) -> None:
+    path = top(machine).joinpath(*random.choices("abc", k=random.randint(1, 3)))
+    for above in reversed(path.relative_to(top(machine)).parents[:-1]):
+        if (folder := top(machine) / above).is_symlink() or folder.is_file():
+            folder.unlink()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    step = random.choice(
+        ["write"] * 4 + ["many", "large", "append", "chmod", "delete", "folder", "link", "rename"]
+    )
+    is_file = path.is_file() and not path.is_symlink()
+    if step == "append" and is_file:
+        with path.open("ab") as file:
+            file.write(random.randbytes(9))
+    elif step == "chmod" and is_file:
+        path.chmod(path.stat().st_mode ^ 0o111)
+    elif step == "rename" and os.path.lexists(path):
+        path.rename(path.with_name(f"moved-{random.randrange(10**6)}"))
+    else:
+        shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink(missing_ok=True)
+        name = str(path.relative_to(top(machine)))
+        if step == "folder":
+            path.mkdir()
+        elif step == "link":
+            path.symlink_to(os.path.relpath(top(machine) / "stays", path.parent))
+        elif step == "many":
+            for number in range(random.randrange(70)):
+                write(machine, f"{name}/{number}", b"\0" + random.randbytes(20))
+        elif step != "delete":
+            write(machine, name, b"\0" + random.randbytes(20) + LARGE * (step == "large"))
+
+
+class Killed(OSError):
+    """Ends a round between two of its renames, as a power failure would."""
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_TREE_SEEDS", "4"))))
+def test_reader_equals_the_author_after_random_edits_and_kills(tmp_path, seed):
+    random, faults = Random(seed), Random(seed)
+    attempt = Placing._attempt
+
+    def attempt_or_die(*arguments):
+        if faults.random() < 0.05:
+            raise Killed
+        return attempt(*arguments)
+
+    @pair
+    async def story(start, a, b):
+        write(a, "stays")
+        await are_equal(a, b)
+        with mock.patch.object(Placing, "_attempt", attempt_or_die):
+            for _ in range(20):
+                victim = random.choice([a, b, None, None])
+                if victim is not None:
+                    await victim.stop()
+                for _ in range(random.randint(1, 4)):
+                    edit(random, a)
+                if victim is not None:
+                    await start(victim)
+                await trio.sleep(random.choice([0.1, 5.1, 5.3, 6, 12]))
+        await until_is(lambda: tree(b), lambda: tree(a), seconds=200)
+        assert not problems(a).keys() & {"not_published", "left_behind"}
+
+    story(tmp_path)
