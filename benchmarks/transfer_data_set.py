@@ -54,7 +54,7 @@ def rsync(ssh: str, source: Path, target: Path) -> float:
 
 
 def is_scanning(peer: RunningPeer) -> bool:
-    return "scan" in peer.client.status()["summary"]
+    return "scanning" in peer.client.health_check()["message"]
 
 
 def cpu_of(*peers: RunningPeer) -> float:
@@ -113,9 +113,7 @@ def measure(work: Path, files: int, source: Path | None, changes: int, ssh: str)
         theirs, began = rsync(ssh, data, work / "rsync"), time.monotonic()
         with cluster(work, 1, mirrors, prefix="author", again=True, settle=0, **joining) as (author,):
             started = time.monotonic() - began
-            wait_until(
-                lambda: not is_scanning(author), TIMEOUT, "the first scan", 0.1
-            )
+            wait_until(lambda: not is_scanning(author), TIMEOUT, "the first scan", 0.1)
             row(
                 "the author's restart",
                 time.monotonic() - began,

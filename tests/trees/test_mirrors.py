@@ -13,6 +13,7 @@ import trio
 
 from ringgossip.bucket import restore
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.identity.authority import enroll
 from ringgossip.trees.delivery.placing import Placing
 from ringgossip.trees.rules import packs as pack_rules
 from ringgossip.trees.rules import tree as tree_rules
@@ -57,7 +58,7 @@ def fill(machine, count=80):
 
 async def lose_data_folder(start, machine):
     await machine.stop()
-    shutil.rmtree(machine.config().data)
+    shutil.rmtree(machine.data)
     await start(machine)
 
 
@@ -163,11 +164,16 @@ async def test_reader_that_selects_a_tenth_downloads_a_tenth(start, a, full, b):
     assert (len(held_packs(b)), len(packs(b))) == (2, 20)
 
 
-@on(a=AUTHOR, b=READER, limited=READER | {"reads": "dataset:public/*"})
+@on(a=AUTHOR, b=READER, limited=READER)
 async def test_member_that_may_read_some_names_gets_those_and_no_pack(start, a, b, limited):
+    await limited.stop()
     write(a, "public/a")
     write(a, "private/b")
     await are_equal(a, b)
+    limited.name = "guest"
+    limited._credentials = enroll(a.disk.with_name("authority"), "guest", reads=("dataset:public/*",))
+    shutil.rmtree(limited.data)
+    await start(limited)
     await limited.peer.wait_for_all("dataset")
     assert files(limited) == {"public/a": b"\0public/a"} and packs(b)
     query = limited.peer._engine.core.query

@@ -189,7 +189,9 @@ class Placing:
         gone = [action.row for action in removed if action.row] + [
             _intent(action, 0) for action in failed if not action.row
         ]
-        self._prune({action.path.rpartition("/")[0] for action in removed}, {action.path for action in removed})
+        self._prune(
+            {action.path.rpartition("/")[0] for action in removed}, {action.path for action in removed}
+        )
         ledger.change((action.row for action in failed if action.row), gone)
         self._sync(self._folder, [], self._changed_folders)
         ledger.change((), open_round=0)

@@ -43,7 +43,7 @@ class Singles:
     def listed(self) -> dict[str, Record]:
         """Return our listed artifacts of this kind, by path."""
         query = self._query
-        if (root := query.catalog_root()) != self._listed_root:
+        if (root := query.added_root(self._kind)) != self._listed_root:
             ours = (record for record in query.authored(query.name).values() if record.kind == self._kind)
             files = (record for record in ours if not (is_tree_part(record.name) or query.unlisted(record)))
             self._listed = {marked_folder(record.name) or record.name: record for record in files}

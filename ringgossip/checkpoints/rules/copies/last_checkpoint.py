@@ -82,7 +82,9 @@ class LastCheckpoints:
         if names_successors:
             replacements = self._replacements(record, newest)
             if not replacements:
-                return False
+                # Data needs no replacement, so its successors may have been deleted without any.
+                keys = (newest.key._replace(name=name) for name in partners_of(newest))
+                return is_named_kind(record.kind) and all(map(self._catalog.is_unlisted, keys))
             if self._leaves_complete_step(record, replacements[0]):
                 return True
             # The replacement lacks another rank's files, but a different checkpoint may be complete.

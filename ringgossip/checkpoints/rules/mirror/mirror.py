@@ -31,6 +31,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.checkpoints.rules.mirror.absences import GRACE, Absences
 from ringgossip.checkpoints.rules.mirror.deletion_policy import DeletionPolicy, StandIns
 from ringgossip.checkpoints.rules.mirror.mirror_report import NAMED, NOT_OURS, OWED, REASONS, MirrorReport
@@ -304,7 +305,8 @@ def _tombstone_attrs(record: Record, verdict: Replacement, *, is_rotation: bool)
     other deletion may be a mistake, so it is marked `BY_NOTHING`, and later deletions do not displace it.
     """
     how = Replaced.BY_PATTERN if verdict.is_of_series else Replaced.BY_OTHER_NAMES
-    successors = verdict.successors[:MAX_NAMED]
+    # Holders wait for these, and a reader may never need a pack.
+    successors = [later for later in verdict.successors if not is_tree_part(later.name)][:MAX_NAMED]
     is_replaced = is_rotation and (verdict.is_of_series or bool(successors))
     return tombstone_attrs(record, how if is_replaced else Replaced.BY_NOTHING, successors)
 
