@@ -234,7 +234,11 @@ class ShareFolder:
         for other in ("mirror", "folders", "as_", "after", "fetch") if self.outbox else ():
             if getattr(self, other):
                 raise UsageError(f"outbox: each of its files is sent once: remove `{other.rstrip('_')}`")
-        if self.folders and KINDS[self.kind].live:
+        if self.folders and self.has_tree:
+            raise UsageError(
+                f"folders: a mirror of {self.kind} sends all its small files as one tree: remove it"
+            )
+        if self.folders and KINDS[self.kind].live and not is_named_kind(self.kind):
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
         if self.as_ and self.folders and self.folders is not True:
             raise UsageError("as: one name cannot be both files and folders: use `match` and `folders: true`")

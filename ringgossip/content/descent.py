@@ -196,7 +196,7 @@ def is_overwritten(earlier: Record, later: Record) -> bool:
 
     A database always is one, and so is every version of the kind `files`.
     """
-    if not KINDS[earlier.kind].live or is_tree_part(earlier.name):
+    if not KINDS[earlier.kind].live or earlier.is_folder or is_tree_part(earlier.name):
         return True
     return is_named_kind(earlier.kind) and earlier.metadata.get(FILE_EPOCH) != later.metadata.get(FILE_EPOCH)
 

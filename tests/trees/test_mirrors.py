@@ -41,6 +41,7 @@ from tests.trees.folders import (
 pytestmark = [pytest.mark.linux, pytest.mark.slow]
 
 LARGE = bytes(SMALL_BYTES + 1)
+ONE_COPY = {"copies": 1}
 WORKER = AUTHOR | {"command": "join"}
 pair = on(a=AUTHOR, b=READER)
 
@@ -155,13 +156,13 @@ async def test_secrets_and_truncated_files_stay_and_keep_their_last_entry(start,
     await has_files(b, {"meta.json": b'{"rows": [1, 2]}', "plain": b"\0plain"})
 
 
-@on(a=AUTHOR | {"copies": 1}, full=READER, b=reader(match="class-3/*") | {"ephemeral": True})
+@on(a=AUTHOR | ONE_COPY, full=READER | ONE_COPY, b=reader(match="class-3/*") | ONE_COPY)
 async def test_reader_that_selects_a_tenth_downloads_a_tenth(start, a, full, b):
     fill(a, 160)
     await b.peer.wait_for_all("dataset")
     await trio.sleep(30)
     assert files(b) == {name: content for name, content in files(a).items() if name.startswith("class-3/")}
-    assert (len(held_packs(b)), len(packs(b))) == (2, 20)
+    assert len(packs(b)) == 20 and len(held_packs(b)) == 2
 
 
 @on(a=AUTHOR, b=READER, limited=READER)
@@ -480,6 +481,27 @@ test_link_of_a_mirror_arrives_as_a_copy = on(a=AUTHOR, b=reader(match="current")
     link_gives_its_targets_bytes
 )
 test_link_of_a_share_too = on(a={"share": [DATA]}, b=reader(match="current"))(link_gives_its_targets_bytes)
+
+
+@on(a={"share": [DATA | {"folders": True}]}, b=READER)
+async def test_share_sends_whole_folders(start, a, b):
+    for name in ("episode-1/a", "episode-1/inner/b", "episode-2/a"):
+        write(a, name)
+    await b.peer.wait_for_all("dataset")
+    assert tree(b) == tree(a) and singles(b) == {"episode-1/", "episode-2/"}
+    write(a, "episode-1/a", b"\0changed, and longer")
+    (top(a) / "episode-1/inner/b").unlink()
+    await are_equal(a, b)
+    for machine in (a, b):
+        await machine.stop()
+        await start(machine)
+    write(a, "episode-2/b")
+    await are_equal(a, b)
+    found = await b.peer.wait_for("dataset", "episode-1/a")
+    assert Path(found.path).read_bytes() == b"\0changed, and longer"
+    assert (await b.peer.wait_for("dataset", "episode-2", delivered=True)).path == str(top(b) / "episode-2")
+    assert Path((await b.peer.wait_for("dataset", "episode-1", version=1)).path, "inner/b").exists()
+    assert (await a.peer.drain()).complete and not problems(b).keys() & {"not_delivered", "internal_error"}
 
 
 # --- random edits and kills -----------------------------------------------------------------------

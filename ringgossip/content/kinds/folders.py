@@ -15,6 +15,7 @@ from ringgossip.content.kinds.models import inspect_if_zip
 from ringgossip.content.shards import INDEXES
 from ringgossip.content.user_metadata import Value
 from ringgossip.errors import ArtifactRefused
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import KINDS
 
 # File suffixes that are checked, by kind. For other kinds, every file is checked.
@@ -57,7 +58,7 @@ def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection
 
 def check_arrived_folder(kind: str, top: Path, listing: Listing) -> str | None:
     """Return why a downloaded folder must not become visible, or None."""
-    if KINDS[kind].live:
+    if KINDS[kind].live and not is_named_kind(kind):
         return f"{kind} must be published as single files, not as a folder"
     if listing.gaps is None and (reason := _missing(top, listing)) is not None:
         return reason

@@ -111,6 +111,11 @@ _SIGNATURES: Final = {
 }
 
 
+_ANY_SIGNATURE: Final = re.compile(
+    b"|".join(b"(?:%b)" % row.signature for row in FORMATS if row.signature), re.DOTALL
+)
+
+
 class Judgement(NamedTuple):
     """The result of `judge`."""
 
@@ -120,6 +125,8 @@ class Judgement(NamedTuple):
 
 def format_of(head: bytes, suffix: str) -> Format | None:
     """Return the format of a file with these first `HEAD_BYTES` and this suffix; None if it has none."""
+    if suffix not in _SUFFIXES and not _ANY_SIGNATURE.match(head):
+        return None  # Most files of a data set end here.
     for row in FORMATS:
         if row.signature and _SIGNATURES[row.signature].match(head):
             return row

@@ -117,8 +117,12 @@ class VersionVerbs:
         kind, name = self._engine.kind_of(kind), require_artifact_name(name)
         request = WaitRequest(kind, name, origin, newer_than, version, timeout, is_whole=not delivered)
         if is_named_kind(kind) and not is_tree_part(name):
-            return await self.in_trees.wait_for(request, delivered, self._wait_for_artifact)
-        if "/" not in name.removesuffix("/") or KINDS[kind].live:
+            return await self.in_trees.wait_for(request, delivered, self._wait_for_file)
+        return await self._wait_for_file(request, delivered)
+
+    async def _wait_for_file(self, request: WaitRequest, delivered: bool) -> Artifact:
+        has_folders = is_named_kind(request.kind) or not KINDS[request.kind].live
+        if "/" not in request.name.removesuffix("/") or not has_folders:
             return await self._wait_for_artifact(request, delivered)
         return await wait_inside_folders(
             self._query, request, partial(self._wait_for_artifact, delivered=delivered)

@@ -16,6 +16,7 @@ from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.filters import InnerExclusions
+from ringgossip.kind_names import is_named_kind
 from ringgossip.kinds import Kind
 from ringgossip.storage.files.disk import (
     Signature,
@@ -60,7 +61,7 @@ class FolderReader:
         encoder: SaveEncoder | None,
     ) -> SourceRead:
         """Read the files of a folder that have changed since its last publication."""
-        if rules.live:
+        if rules.live and not is_named_kind(rules.name):
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         locate_inside(inside, top)
         list_files = partial(list_source, area, top, rules.chunk_size, excluded, exact=True)

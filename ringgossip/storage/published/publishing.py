@@ -106,7 +106,7 @@ class Publishing:
         require_plain_path(path)
         readable = Path(reading.moved_to or path)
         is_named = reading.finished_only
-        is_growing = is_named and not (reading.link_to or marked_folder(name))
+        is_growing = is_named and not (reading.link_to or marked_folder(name) or is_folder_name(name))
         try:
             require_inode(path, reading.inode)
             if is_folder_name(name):
@@ -145,7 +145,7 @@ class Publishing:
         stated = without_epoch(metadata) if is_jsonl_metadata(kind, metadata) else metadata
         if is_growing:
             stated = {**stated, GROWING: True}
-        if is_named_kind(kind) and not reading.link_to and _is_executable(readable):
+        if is_named_kind(kind) and not (reading.link_to or is_folder_name(name)) and _is_executable(readable):
             stated = {**stated, EXECUTABLE: True}
         files = tuple(_times_and_sizes(path, reading, stored, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(

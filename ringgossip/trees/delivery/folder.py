@@ -272,6 +272,8 @@ class DeliveredTrees:
             self._dirty, self._is_all_dirty, self._checks_all = set(), False, False
             return
         planning = await self._planning(files, offers)
+        if self._folder_inode is None and await self._thread.call(partial(_is_as_delivered, planning)):
+            self._delivered, self._is_all_dirty, self._checks_all = sources, False, True
         dirty, is_all, checks_all = self._dirty, self._is_all_dirty, self._checks_all
         self._dirty, self._is_all_dirty, self._checks_all = set(), False, False
         try:
@@ -287,7 +289,11 @@ class DeliveredTrees:
             self._is_all_dirty |= is_all
             self._checks_all |= checks_all
             raise
-        if actions or is_all:
+        if is_new or is_all or actions or self.obstacles:
+            await self._thread.call(
+                partial(planning.ledger.set_fact, "complete for", None if self.obstacles else planning.inputs)
+            )
+        if actions or is_all or checks_all:
             self.count = await self._thread.call(planning.ledger.count)
         self._delivered = sources
         self._copied_links = planning.copied_links
@@ -315,6 +321,8 @@ class DeliveredTrees:
         )
         placed = [action for action in actions if not waits(action) and action.verdict in _PLACED]
         removed = [action for action in actions if action.verdict is Verdict.REMOVE]
+        if actions:
+            await self._thread.call(partial(planning.ledger.set_fact, "complete for", None))
         await self._thread.call(partial(update_rows, planning, files, actions))
         if placed or removed:
             await self._place(files, planning, placed, removed)
@@ -433,6 +441,11 @@ class DeliveredTrees:
 def _locate(folder: Path) -> tuple[Path, int | None]:
     real = Path(os.path.realpath(folder))
     return real, real.stat().st_ino if real.exists() else None
+
+
+def _is_as_delivered(planning: Planning) -> bool:
+    """Return whether the last run has delivered exactly these trees, so that only the disk can differ."""
+    return planning.inputs is not None and bool(planning.ledger.fact("complete for", None) == planning.inputs)
 
 
 def _changed(rows: Iterable[Row], disk: Disk) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.progress import advanced
 from ringgossip.config import DeliverRule
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.trees.delivery.disk import Disk
 from ringgossip.trees.ledgers import DeliveryLedger
 from ringgossip.trees.rules.format import FILE, LINK, WHITEOUT, Entry
@@ -73,6 +74,19 @@ class Planning:
     rechecked: set[str] = field(default_factory=set)  # those of them that this round has planned
     failures: dict[str, Failure] = field(default_factory=dict)  # by path
     copied_links: set[str] = field(default_factory=set)  # names whose offer depends on another's
+
+    @cached_property
+    def inputs(self) -> str | None:
+        """A digest of all that decides what the folder gets; None if that also depends on other files."""
+        if self._is_selective or self.is_shared:
+            return None
+        trees = sorted(
+            (source.record.key, source.record.root, source.is_earlier) for source in self.offers.sources
+        )
+        singles = sorted(
+            (record.key, record.root) for records in self.offers.singles.values() for record in records
+        )
+        return hash_bytes(repr((self.rules, trees, singles)).encode()).hex()
 
     def all_names(self) -> Iterator[Sequence[str]]:
         """Yield the names of all entries, all rows and the singles that are symlinks, in sorted batches."""

@@ -14,7 +14,7 @@ import re
 import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from itertools import pairwise
+from operator import lt
 from posixpath import dirname, relpath
 from typing import Any, Final, NamedTuple
 
@@ -106,6 +106,8 @@ class Index(NamedTuple):
 
 def content_root(data: bytes, size: int = FILES.chunk_size) -> str:
     """Return `Entry.content` for the bytes of a small file, whose chunks have this `size`."""
+    if 0 < len(data) <= size:
+        return root_hash(len(data), size, hash_bytes(data)).hex()
     hashes = b"".join([hash_bytes(data[start : start + size]) for start in range(0, len(data), size)])
     return root_hash(len(data), size, hashes).hex()
 
@@ -126,36 +128,67 @@ def encode_page(entries: Iterable[Entry]) -> bytes:
 
 def decode_page(data: bytes) -> dict[str, Entry]:
     """Return the entries of a page that is ours, or has passed `check_page`, by path."""
-    return {row[0]: Entry(*row) for row in json.loads(gzip.decompress(data))}
+    shared: dict[
+        int, int
+    ] = {}  # A reader may hold a million entries, with few distinct values in these fields.
+    share = shared.setdefault
+    return {
+        path: Entry(
+            path,
+            kind,
+            content,
+            size,
+            modified_ns,
+            share(version, version),
+            share(at, at),
+            share(pack, pack),
+            offset,
+        )
+        for path, kind, content, size, modified_ns, version, at, pack, offset in json.loads(
+            gzip.decompress(data)
+        )
+    }
 
 
 def check_page(data: bytes, page: PageRef) -> tuple[str, frozenset[int]]:
     """Return a page's last path, and the packs that it uses. Raises `ArtifactRefused` if it is invalid."""
     rows = _parse(data)
-    if type(rows) is not list or len(rows) != page.entries or not all(map(_is_entry, rows)):
+    if (
+        type(rows) is not list
+        or len(rows) != page.entries
+        or not _has_valid_columns(rows)
+        or not all(map(_is_entry, rows))
+    ):
         raise ArtifactRefused("a page of its tree has an invalid entry")
     paths = [row[0] for row in rows]
-    if paths[0] != page.first or any(path >= following for path, following in pairwise(paths)):
+    if paths[0] != page.first or not all(map(lt, paths, paths[1:])):
         raise ArtifactRefused("a page of its tree is out of order")
     return paths[-1], frozenset(row[7] for row in rows) - {NO_PACK}
 
 
-def _is_entry(row: Any) -> bool:
-    if type(row) is not list or list(map(type, row)) != [str, str, str, int, int, int, int, int, int]:
+def _has_valid_columns(rows: list[Any]) -> bool:
+    """Checking whole columns takes a third of the time of checking each field."""
+    if set(map(type, rows)) != {list} or set(map(len, rows)) != {len(Entry._fields)}:
         return False
-    path, kind, content, size, modified_ns, version, published_at, pack, offset = row
-    if not is_valid_path(path) or modified_ns not in _TIMES:
+    columns = list(zip(*rows, strict=True))
+    if any(set(map(type, column)) != {str} for column in columns[:3]):
         return False
-    if version not in _NUMBERS or published_at not in _NUMBERS or offset not in _NUMBERS:
+    ranges = range(SMALL_BYTES + 1), _TIMES, _NUMBERS, _NUMBERS, range(NO_PACK, _SLOTS.stop), _NUMBERS
+    for column, allowed in zip(columns[3:], ranges, strict=True):
+        if set(map(type, column)) != {int} or min(column) not in allowed or max(column) not in allowed:
+            return False
+    return all(map(is_valid_path, columns[0]))
+
+
+def _is_entry(row: list[Any]) -> bool:
+    _, kind, content, size, _, _, _, pack, _ = row
+    if bool(size) != (pack != NO_PACK):
         return False
     if kind in (FILE, EXECUTABLE):
-        is_stored = pack in _SLOTS if size else pack == NO_PACK
-        return is_stored and 0 <= size <= SMALL_BYTES and _ROOT.fullmatch(content) is not None
-    if size or pack != NO_PACK:
-        return False
+        return _ROOT.fullmatch(content) is not None
     if kind == LINK:
-        return is_valid_path(content)
-    return kind in (FOLDER, WHITEOUT) and not content
+        return not size and is_valid_path(content)
+    return kind in (FOLDER, WHITEOUT) and not (size or content)
 
 
 # --- the index ------------------------------------------------------------------------------------

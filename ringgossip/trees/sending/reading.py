@@ -116,7 +116,7 @@ class Reader:
         except _Changed:
             result.changed.append(path)
         else:
-            result.entries.append(entry._replace(pack=slot, offset=pack.tell()) if data else entry)
+            result.entries.append(Entry(*entry[:7], slot, pack.tell()) if data else entry)
             pack.write(data)
 
     def _link(self, path: str, state: bytes) -> tuple[Entry, bytes]:

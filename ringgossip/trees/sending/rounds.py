@@ -24,6 +24,7 @@ from ringgossip.trees.rules.changes import (
     GONE,
     UNKNOWN,
     is_file,
+    is_folder,
     is_link,
     signature_of,
     size_of,
@@ -104,9 +105,11 @@ class Round:
         deleted, left_behind = await self._choose_deletions(since)
         if self.restoring is not None:
             await self._restore(self.restoring)
+        listed = sorting.singles.listed()
         new_singles = list(state.new_singles)
+        signed_at = {path: listed[path].attrs.published_at for path in new_singles if path in listed}
         others = await self._lost_authors() if deleted else []
-        await self.thread.call(partial(self._edit, deleted, new_singles, others))
+        await self.thread.call(partial(self._edit, deleted, signed_at, others))
         after = sorting.singles.finished()[-_MAX_AFTER:]
         if published := await self._version.finish(after, self._note_root):
             state.index, state.record = published
@@ -220,12 +223,18 @@ class Round:
         others = (source for source in known.sources.values() if source.record.origin != query.name)
         return [source for source in others if not query.is_living(source.record.origin, trio.current_time())]
 
-    def _edit(self, deleted: list[str], new_singles: list[str], lost_authors: Iterable[Source]) -> None:
-        """Make the edits that need no file. Blocks."""
+    def _edit(
+        self, deleted: list[str], new_singles: Mapping[str, int], lost_authors: Iterable[Source]
+    ) -> None:
+        """Make the edits that need no file. `new_singles` has their times of publication. Blocks."""
         version, tree, selection = self._version, self.state.tree, selection_of(self.share)
         new = partial(Entry, version=version.generation, published_at=self._published_at)
         filled = [path for path, state in self._due.items() if state == FILLED_FOLDER]
-        for entry in tree.select(sorted([*deleted, *filled, *new_singles])):
+        for entry in tree.select(sorted(new_singles)):
+            # A single that an empty folder has replaced is still listed for a while.
+            if entry.type != FOLDER or entry.published_at < new_singles[entry.path]:
+                version.set(entry.path, None)
+        for entry in tree.select(sorted([*deleted, *filled])):
             if entry.type != WHITEOUT:
                 version.set(entry.path, None)
         for source in lost_authors:
@@ -241,7 +250,7 @@ class Round:
         """Let the deleted singles end, once what was written with their deletion is safe."""
         state, singles = self.state, self.sorting.singles
         listed = singles.listed()
-        ending = [*deleted, *(path for path, known in self._due.items() if known == FILLED_FOLDER)]
+        ending = [*deleted, *(path for path, known in self._due.items() if is_folder(known))]
         state.released = {
             path: state.released[path]
             for path in state.released

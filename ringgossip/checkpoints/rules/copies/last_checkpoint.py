@@ -79,12 +79,13 @@ class LastCheckpoints:
         if is_ending_by_rollback(ending := self._catalog.record_governing_history(newest)):
             newest = ending  # It may be another node's, and names an earlier checkpoint.
         names_successors = newest.withdrawn and newest.attrs.partners
+        if names_successors and is_named_kind(record.kind):
+            keys = (newest.key._replace(name=name) for name in partners_of(newest))
+            return not any(map(self._is_data_on_its_way, keys))
         if names_successors:
             replacements = self._replacements(record, newest)
             if not replacements:
-                # Data needs no replacement, so its successors may have been deleted without any.
-                keys = (newest.key._replace(name=name) for name in partners_of(newest))
-                return is_named_kind(record.kind) and all(map(self._catalog.is_unlisted, keys))
+                return False
             if self._leaves_complete_step(record, replacements[0]):
                 return True
             # The replacement lacks another rank's files, but a different checkpoint may be complete.
@@ -100,6 +101,13 @@ class LastCheckpoints:
         if is_named_kind(record.kind):
             return True  # Data is no checkpoint, and a new file may need its path.
         return any(_is_later_save(record, held) for held in self._inventory.versions())
+
+    def _is_data_on_its_way(self, key: ArtifactKey) -> bool:
+        """Data needs no replacement. A deleted shard only waits for the new ones that this node will get."""
+        record = self._catalog.get(key)
+        if record is None:
+            return True
+        return not self._catalog.unlisted(record) and self._is_expected(record) and not self._holds(record)
 
     def _leaves_complete_step(self, record: Record, successor: Record) -> bool:
         """Return False if replacing `record` by `successor` would break up our complete step folder.
