@@ -54,7 +54,7 @@ def small_parts(monkeypatch):
 
 
 def fill(machine, count=80):
-    return [write(machine, f"class-{number % 10}/{number}.bin") for number in range(count)]
+    return [write(machine, f"class-{number % 10}/{number}.jpg") for number in range(count)]
 
 
 async def lose_data_folder(start, machine):
@@ -71,11 +71,11 @@ async def test_small_files_have_no_records_and_a_change_writes_only_its_file(sta
     fill(a)
     assert len(await b.peer.wait_for_all("dataset")) == 80
     assert tree(b) == tree(a) and not singles(b) and len(b.peer.artifacts("dataset")) == 1
-    before, inodes = set(listed(b)), {file: file.stat().st_ino for file in top(b).rglob("*.bin")}
-    write(a, "class-3/3.bin", b"\0changed")
+    before, inodes = set(listed(b)), {file: file.stat().st_ino for file in top(b).rglob("*.jpg")}
+    write(a, "class-3/3.jpg", b"\0changed")
     await are_equal(a, b)
     assert len(set(listed(b)) - before) == 3  # a pack, a page and the index
-    assert [file.name for file in inodes if file.stat().st_ino != inodes[file]] == ["3.bin"]
+    assert [file.name for file in inodes if file.stat().st_ino != inodes[file]] == ["3.jpg"]
 
 
 @pair
@@ -95,7 +95,7 @@ async def test_restart_of_both_publishes_and_writes_nothing(start, a, b):
 async def test_dead_packs_do_not_pile_up(start, a, b):
     fill(a, 40)
     for number in range(40):
-        write(a, f"class-{number % 10}/{number}.bin", b"\0again %d" % number)
+        write(a, f"class-{number % 10}/{number}.jpg", b"\0again %d" % number)
         await trio.sleep(7)
     await are_equal(a, b)
     await trio.sleep(10)
@@ -122,6 +122,12 @@ async def test_logs_databases_and_large_files_go_singly(start, a, b):
         (top(a) / name).unlink()
     await has_files(b, files(a))
     assert (top(b) / "plain").stat().st_ino == inode and not problems(b).keys() & {"not_delivered"}
+
+
+@pair
+async def test_worker_follows_small_checkpoints(start, a, b):
+    write(a, "step-1/policy.bin")
+    assert (await b.peer.wait_for_checkpoint("dataset")).step == 1
 
 
 @pair
@@ -206,7 +212,7 @@ async def test_deletion_spreads_and_the_version_before_comes_back(start, a, b):
     assert len(packs(a)) < 3
     await a.peer.rollback("dataset", "class-1", to=1)
     await until_is(lambda: len(files(b)), lambda: 16)
-    await a.peer.rollback("dataset", "class-2/2.bin", to=1, save=True)
+    await a.peer.rollback("dataset", "class-2/2.jpg", to=1, save=True)
     await until_is(lambda: tree(b), lambda: whole)
     await a.stop()
     await start(a)
@@ -226,7 +232,7 @@ async def test_missing_folder_and_changed_match_delete_nothing(start, a, b):
     (a.work / "away").rename(top(a))
     await a.stop()
     a.settings["share"] = [DATA | {"mirror": True, "match": "class-1/*"}]
-    (top(a) / "class-2/2.bin").unlink()
+    (top(a) / "class-2/2.jpg").unlink()
     await start(a)
     await trio.sleep(80)
     assert tree(b) == whole
@@ -287,7 +293,7 @@ async def test_restored_author_gets_its_files_back_and_its_deletions_stay(start,
     await lose_data_folder(start, a)
     await until_is(lambda: tree(a), lambda: tree(b))
     await trio.sleep(20)
-    (top(a) / "class-1/1.bin").unlink()
+    (top(a) / "class-1/1.jpg").unlink()
     await trio.sleep(30)
     assert len(files(b)) == 19 and tree(a) == tree(b)
 
@@ -298,8 +304,8 @@ async def test_reader_that_has_lost_its_data_folder_goes_on(start, a, b):
     await are_equal(a, b)
     await lose_data_folder(start, b)
     await b.peer.wait_for_all("dataset")
-    write(a, "class-1/1.bin", b"\0changed")
-    (top(a) / "class-2/2.bin").unlink()
+    write(a, "class-1/1.jpg", b"\0changed")
+    (top(a) / "class-2/2.jpg").unlink()
     await are_equal(a, b)
 
 
@@ -320,12 +326,12 @@ async def test_bucket_has_the_tree_for_readers_and_for_its_script(start, a, b):
     (bucket := a.disk.with_name("bucket")).mkdir(exist_ok=True)
     fill(a, 20)[0].chmod(0o755)
     (top(a) / "empty").mkdir()
-    (top(a) / "link").symlink_to("class-1/1.bin")
+    (top(a) / "link").symlink_to("class-1/1.jpg")
     await trio.sleep(20)
-    write(a, "class-1/1.bin", b"\0changed")
+    write(a, "class-1/1.jpg", b"\0changed")
     assert (await a.peer.drain()).complete
     await a.stop()
-    assert restore.main([str(bucket), "dataset/a/class-1/1.bin", str(a.disk / "one")]) is None
+    assert restore.main([str(bucket), "dataset/a/class-1/1.jpg", str(a.disk / "one")]) is None
     assert (a.disk / "one").read_bytes() == b"\0changed"
     assert restore.main([str(bucket), "dataset/a", str(top(b))]) is None
     assert tree(b) == tree(a)
@@ -402,7 +408,7 @@ async def test_command_runs_for_each_file(start, a, b):
         await start(b)
         fill(a, 3)
         await are_equal(a, b)
-    assert sorted(call.args[0].path for call in add.call_args_list) == sorted(top(b).rglob("*.bin"))
+    assert sorted(call.args[0].path for call in add.call_args_list) == sorted(top(b).rglob("*.jpg"))
 
 
 @on(t={"command": "start", "may": "dataset"} | READER, x=WORKER, y=WORKER, z=WORKER)

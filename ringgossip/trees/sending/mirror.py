@@ -68,7 +68,7 @@ class TreeMirror:
         scanning, threads, self._thread = engine.pools.for_folder()
         engine.pools.watch(scanning, share.folder, "a scan of")
         self._own = OwnParts(share, number, engine, publisher, threads)
-        self.sorting = Sorting(share, engine)
+        self.sorting = Sorting(share, engine, lambda path: self._state.tree.get(path) is not None)
         self.watching = Watching(events, scanning, self._on_found)
         self._state = State(Index(0), Tree())
         self._failure = ""

@@ -1,13 +1,14 @@
 """Sort each change in a mirror: it is pending for the tree, or its path goes singly."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import trio
 
 from ringgossip._base.folder_markers import marked_folder
 from ringgossip.config import ShareFolder
 from ringgossip.content.record import GROWING, Record
+from ringgossip.folders.rules.sharing.early import has_checkpoint_suffix
 from ringgossip.folders.sharing.file_formats import DATABASES
 from ringgossip.runtime.engine import Engine
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
@@ -31,14 +32,15 @@ from ringgossip.trees.sending.singles import Singles
 class Sorting:
     """What is known of one mirror's folder, beyond its ledger. It does no I/O."""
 
-    def __init__(self, share: ShareFolder, engine: Engine) -> None:
+    def __init__(self, share: ShareFolder, engine: Engine, has_entry: Callable[[str], bool]) -> None:
         self.changes = Changes(share.settle_seconds)
         self.deletions = Deletions()
         self.singles = Singles(share.kind, engine.core.query)
         self.logs_left = MAX_LOGS
         self._share = share
+        self._has_entry = has_entry
         self._engine = engine
-        self._large_at = -math.inf  # when a large file was last written
+        self._large_at = -math.inf  # when a large file, or a new checkpoint, was last written
 
     def limits(self) -> Limits:
         config = self._engine.config
@@ -67,9 +69,19 @@ class Sorting:
                 pending[path] = state
         restless = self.changes.add(self.without_singles(pending), now)[: self.logs_left]
         self.logs_left -= len(restless)
+        if len(self.changes) <= MAX_COMPANIONS and any(map(self._is_new_checkpoint, pending)):
+            self._large_at = now
         is_with_large = now <= self._large_at + self._share.settle_seconds
         companions = list(self.changes) if is_with_large and len(self.changes) <= MAX_COMPANIONS else []
         self.send_files_singly([*restless, *companions])
+
+    def _is_new_checkpoint(self, path: str) -> bool:
+        """A small model is followed with `wait --after` like a large one, which needs its record."""
+        return (
+            has_checkpoint_suffix(path)
+            and is_file(self.changes.state(path) or GONE)
+            and not self._has_entry(path)
+        )
 
     def without_singles(self, states: dict[str, bytes]) -> dict[str, bytes]:
         """Take out the paths that go singly because of their names."""

@@ -93,7 +93,7 @@ class DeletionPolicy:
     def _verdicts(self, settling: Settling, deleted: list[Record], now: float) -> Iterator[Replacement]:
         """Group the deleted records, and yield a verdict for each group."""
         if in_the_way := self._in_the_way(settling, deleted):
-            yield Replacement(list(in_the_way), ReplacementState.REPLACED, [])
+            yield Replacement(list(in_the_way), ReplacementState.REPLACED, [])._replace(is_of_series=False)
             deleted = [record for record in deleted if record not in in_the_way]
         if self.stand_ins is not None:
             yield from self._verdicts_of_tree(deleted, self.stand_ins)
