@@ -43,6 +43,7 @@ PARTS = {
         "mirror-rules": "how saves are inferred",
         "queues": "outboxes and inboxes",
         "sqlite": "locks, tight disks and deleted games",
+        "data-sets": "mirrors of many small files",
         "many-files": "how changes are found; limits",
         "placement-and-priorities": "roles, copies and zones",
         "expiry-eviction-and-drain": "what is deleted, and when",
