@@ -13,6 +13,7 @@ from tests.helpers.decoders import Decoder, decoders
 NAMES = (
     "message", "frames", "node metadata", "record", "certificate", "grant", "authority", "key order", "token",
     "token's body", "gossip keys", "rights", "server name", "address", "artifact", "changes of a page",
+    "tree's gzip", "tree's index", "tree's page",
     "folder", "sidecars", "control line", "compressed chunk", "read rights", "renewal list",
     "token extension", "bucket key", "bucket record", "bucket patch", "bucket patch's pages", "floats",
 )  # fmt: skip

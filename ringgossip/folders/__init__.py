@@ -20,12 +20,13 @@
 
 # The modules that `runtime/` and the other capabilities may import.
 INTERFACE = (
-    "delivery.destination", "delivery.orders",
+    "delivery.commands", "delivery.destination", "delivery.orders",
     "publishing.publisher", "publishing.save_checks", "publishing.secret_check",
     "rules.delivery.folder", "rules.delivery.parts", "rules.delivery.planner",
     "rules.sharing.advice", "rules.sharing.early", "rules.sharing.records", "rules.sharing.saves",
     "rules.sharing.settling",
-    "sharing.attempts", "sharing.backlog", "sharing.folder_events", "sharing.interfaces", "sharing.listing",
+    "sharing.attempts", "sharing.backlog", "sharing.file_formats", "sharing.folder_events",
+    "sharing.interfaces", "sharing.listing",
     "sharing.names", "sharing.renamed", "sharing.scanning", "sharing.scans", "sharing.selection",
     "sharing.skipped", "sharing.watcher",
     "writing.contents", "writing.folder", "writing.order", "writing.swapping",

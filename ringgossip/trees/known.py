@@ -27,6 +27,7 @@ from ringgossip.trees.rules.offers import Offers, Source
 from ringgossip.trees.rules.tree import Page, Tree
 
 _POLL: Final = 5.0
+_OFFERS_SECONDS: Final = 1.0  # A single also ends by its age, which changes no record.
 
 
 class Loader:
@@ -125,6 +126,9 @@ class KnownTrees:
         self.problems: dict[ArtifactKey, str] = {}  # why a listed version is not loaded
         self.listeners: list[Callable[[], None]] = []
         self._tried: dict[ArtifactKey, tuple[Record, bool]] = {}  # with whether its author was living
+        self._offers: Offers | None = None
+        self._offers_of: object = None
+        self._offers_at = -math.inf
         self._loading: set[ArtifactKey] = set()
         self._wake = trio.Event()
         self._loaded = trio.Event()
@@ -149,6 +153,13 @@ class KnownTrees:
 
     def offers(self) -> Offers:
         """Return all that authors offer now."""
+        state = self._query.added_root(self.kind), list(self.sources.values())
+        now = trio.current_time()
+        if self._offers is None or self._offers_of != state or now > self._offers_at + _OFFERS_SECONDS:
+            self._offers, self._offers_of, self._offers_at = self._list_offers(), state, now
+        return self._offers
+
+    def _list_offers(self) -> Offers:
         singles = [record for record in self._query.listed(self.kind) if not is_tree_part(record.name)]
         return Offers(self.sources.values(), list(filter(self._may_read, singles)))
 

@@ -15,6 +15,8 @@ from ringgossip.bucket import restore
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.identity.authority import enroll
 from ringgossip.trees.delivery.placing import Placing
+from ringgossip.trees.known import Loader
+from ringgossip.trees.parts import PartLost
 from ringgossip.trees.rules import packs as pack_rules
 from ringgossip.trees.rules import tree as tree_rules
 from ringgossip.trees.rules.format import SMALL_BYTES
@@ -249,8 +251,49 @@ async def test_other_folder_at_the_start_deletes_nothing(start, a, b):
     write(a, "notes")
     await start(a)
     await has_files(b, whole | {"notes": b"\0notes"})
+    await trio.sleep(20)
+    await a.stop()
+    await start(a)
     await trio.sleep(80)
     assert files(b) == whole | {"notes": b"\0notes"}
+    await a.peer.expire(top(a))
+    await are_equal(a, b)
+
+
+@pair
+async def test_slow_removal_of_all_deletes_nothing(start, a, b):
+    written = fill(a, 50)
+    await are_equal(a, b)
+    for file in written:
+        file.unlink()
+        await trio.sleep(2)
+    await trio.sleep(80)
+    assert len(files(b)) == 50
+
+
+@pair
+async def test_rebuild_that_is_killed_after_a_minute_keeps_the_old_shards(start, a, b):
+    old = write(a, "old/part.json", b"{}")
+    await are_equal(a, b)
+    old.unlink()
+    for number in range(28):
+        write(a, f"new/{number}.json", b"{}")
+        await trio.sleep(2)
+    write(a, "new/last.json", b'{"rows": [1, ')
+    await trio.sleep(150)
+    assert len(files(b)) == 29 and "old/part.json" in files(b)
+
+
+@on(a={"share": [DATA | {"mirror": True, "match": "*.jpg"}]}, b=READER)
+async def test_unselected_file_in_the_place_of_a_folder_stays_here(start, a, b):
+    write(a, "notes/1.jpg")
+    write(a, "2.jpg")
+    await are_equal(a, b)
+    await a.stop()
+    shutil.rmtree(top(a) / "notes")
+    write(a, "notes")
+    await start(a)
+    await until_is(lambda: set(tree(b)), lambda: {"2.jpg"})
 
 
 @pair
@@ -281,6 +324,38 @@ async def test_author_that_has_lost_all_deletes_nothing(start, a, b):
     write(a, "new")
     await lose_data_folder(start, a)
     await has_files(b, whole | {"new": b"\0new"})
+
+
+@on(a=AUTHOR, b=READER, late=READER)
+async def test_replaced_author_ends_nothing_while_the_only_holder_is_away(start, a, b, late):
+    await late.stop()
+    fill(a, 20)
+    await are_equal(a, b)
+    await trio.sleep(10)
+    await b.stop()
+    await a.stop()
+    shutil.rmtree(top(a))
+    top(a).mkdir()
+    await start(b)
+    with mock.patch.object(Loader, "source", side_effect=PartLost("its holder is away")):
+        await lose_data_folder(start, a)
+        await trio.sleep(150)
+    await start(late)
+    await are_equal(b, late)
+
+
+@pair
+async def test_old_backup_replaces_no_newer_file(start, a, b):
+    write(a, "file", b"\0new")
+    await are_equal(a, b)
+    await trio.sleep(10)
+    await a.stop()
+    os.utime(write(a, "file", b"\0old"), (1, 1))
+    await lose_data_folder(start, a)
+    await trio.sleep(80)
+    assert files(b) == {"file": b"\0new"} and "touch" in str(a.peer.status()["problems"])
+    virtual_time.touch(top(a) / "file")
+    await are_equal(a, b)
 
 
 @on(a=AUTHOR | READER, b=READER)
@@ -487,6 +562,17 @@ test_link_of_a_mirror_arrives_as_a_copy = on(a=AUTHOR, b=reader(match="current")
     link_gives_its_targets_bytes
 )
 test_link_of_a_share_too = on(a={"share": [DATA]}, b=reader(match="current"))(link_gives_its_targets_bytes)
+
+
+@on(a=AUTHOR, b=reader(match="best"))
+async def test_copy_follows_its_link_to_an_earlier_file(start, a, b):
+    write(a, "first")
+    await trio.sleep(20)
+    write(a, "second")
+    for target in ("second", "first"):
+        (top(a) / "best").unlink(missing_ok=True)
+        (top(a) / "best").symlink_to(target)
+        await has_files(b, {"best": b"\0" + target.encode()})
 
 
 @on(a={"share": [DATA | {"folders": True}]}, b=READER)

@@ -9,7 +9,7 @@ import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import batched, chain
+from itertools import batched
 from pathlib import Path
 from typing import Final
 
@@ -164,7 +164,8 @@ class DeliveredTrees:
                 ):
                     await self._wake.wait()
         finally:
-            self._opened.set()
+            if self._opened.is_set():
+                self._opened = trio.Event()
             if self.ledger is not None:
                 self.ledger.close()  # Not in the thread: a stopping peer drops its jobs.
                 self.ledger = None
@@ -187,11 +188,9 @@ class DeliveredTrees:
 
     async def _begin(self) -> DeliveryFolder:
         if not self._opened.is_set():
-            try:
-                if await self._thread.call(self._ledger_file.exists):
-                    await self._open_ledger()
-            finally:
-                self._opened.set()
+            if await self._thread.call(self._ledger_file.exists):
+                await self._open_ledger()
+            self._opened.set()  # Not before, or a mirror here would take our deliveries for new files.
         if not self._rounds_begun:
             await self._known.current()  # A path must not go to one author while another is being loaded.
         return await self._destination.open()
@@ -239,15 +238,13 @@ class DeliveredTrees:
         own = next((mirror for mirror in mirrors if shares[mirror.share] == real), None)
         if mirrors and own is None:  # Our files are already in this folder, at other paths.
             offers = offers.without(query.name)
-        records = chain((source.record for source in offers.sources), *offers.singles.values())
-        by_signer = {record.signer: record for record in records}
         return Planning(
             folder=self.folder,
             kind=self.kind,
             node=query.name,
             rules=self.rules,
             offers=offers,
-            trainers={record.origin for record in by_signer.values() if not query.is_by_worker(record)},
+            trainers={record.origin for record in offers.by_each_signer if not query.is_by_worker(record)},
             ledger=ledger,
             is_single=lambda path: path in files.ledger.entries and files.owns(path),
             is_shared=bool(shares),

@@ -125,8 +125,10 @@ class Planning:
         if rule is None:
             return None, {}
         if self._is_selective and any(offer.entry.type == LINK for offer in offers):
-            self.copied_links.add(name)
-            offers = [self.offers.as_delivered(offer, self.is_selected) for offer in offers]
+            links = (offer for offer in offers if offer.entry.type == LINK)
+            if any(self.offers.may_need_copy(link, self.is_selected) for link in links):
+                self.copied_links.add(name)
+                offers = [self.offers.as_delivered(offer, self.is_selected) for offer in offers]
         holders = {
             subfolder: Holder(row.origin, row.content)
             for subfolder, row in rows.items()
@@ -173,8 +175,19 @@ class Planning:
                 self._has_ended(row, offers) or row.origin in {other.origin for other in assigned.values()}
             )
             verdict = decide(offer, row, found, self._terms(name, rule, offer, own), has_ended)
-            if verdict is not Verdict.LEAVE:
+            if verdict is Verdict.PUT and (blocker := self._foreign_parent(path, disk)):
+                self.failures[path] = Failure(name, f"{blocker} is a file or a symlink; make it a folder")
+            elif verdict is not Verdict.LEAVE:
                 yield Action(verdict, subfolder, offer, row, found, rule)
+
+    def _foreign_parent(self, path: str, disk: Disk) -> str:
+        """Return a file or symlink above a path that no deletion of ours will remove; else ""."""
+        folder = path.rpartition("/")[0]
+        if disk.first_missing(folder) is not None:
+            return ""
+        while disk.first_missing(above := folder.rpartition("/")[0]) is None:
+            folder = above
+        return "" if self.ledger.at(folder) is not None or self.is_single(folder) else folder
 
     def _found_at(self, path: str, known: Iterable[Row | Entry | None], disk: Disk) -> Found | None:
         found = disk.found_at(path, ((item.content, item.size) for item in known if item is not None))
@@ -197,14 +210,13 @@ def _needs_nothing(offer: Offer | None, row: Row | None, disk: Disk) -> bool:
         return row is None
     if row is None or row.lineage != offer.lineage or row.origin != offer.origin:
         return False
-    if row.lineage and offer.entry.version < row.version:
-        return True  # The tree has fallen back to an earlier version.
+    has_fallen_back = offer.source is not None and offer.source.index.generation < row.version
     is_same = (row.version, row.type, row.content) == (
         offer.entry.version,
         offer.entry.type,
         content_of(offer.entry),
     )
     try:
-        return is_same and disk.looks_as_placed(row)
+        return (is_same or has_fallen_back) and disk.looks_as_placed(row)
     except OSError:
         return False

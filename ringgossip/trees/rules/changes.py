@@ -136,7 +136,12 @@ class Changes:
 
     def due(self, now: float, known_until: float, hurried_at: float = -math.inf) -> dict[str, bytes]:
         """Return the states of the next version. All changes from before `known_until` have been seen."""
-        if known_until < self.quiet_at and now < self.overdue_at(hurried_at):
-            return {}
+        if known_until < self.quiet_at:
+            if now < self.overdue_at(hurried_at):
+                return {}
+            self._round_at = now  # also if nothing turns out to be due
         at_rest = (path for path, (_, last) in self._pending.items() if known_until >= last + self._settle)
-        return {path: self.state(path) or GONE for path in at_rest}
+        due = {path: self.state(path) or GONE for path in at_rest}
+        # `rm -r` may take minutes, and an emptied folder must delete nothing.
+        is_being_emptied = known_until < self.quiet_at and not any(map(is_file, due.values()))
+        return {} if is_being_emptied else due

@@ -20,14 +20,16 @@ class Deletions:
     def __init__(self) -> None:
         self.held: dict[str, None] = {}  # also the folders that they have emptied
         self.since = math.inf  # when the first of them was seen
+        self.until = math.inf  # An unfinished file that is written later does not hold them back.
         self.in_doubt: set[str] = set()  # by the third exception
         self.left_behind: set[str] = set()
         self.is_forced = False  # The user has run `expire`.
 
-    def hold(self, paths: Iterable[str], since: float) -> None:
+    def hold(self, paths: Iterable[str], since: float, until: float = math.inf) -> None:
         self.held |= dict.fromkeys(paths)
         if self.held:
             self.since = min(self.since, since)
+            self.until = min(self.until, until)
 
     def on_change(self, path: str) -> None:
         """Note that a path has another state, as when its file is back."""
@@ -35,7 +37,7 @@ class Deletions:
         self.in_doubt.discard(path)
         self.left_behind.discard(path)
         if not self.held:
-            self.since = math.inf
+            self.since = self.until = math.inf
 
     def may_go(self, *, has_a_file: bool, has_unfinished_file: bool) -> bool:
         return self.is_forced or (has_a_file and not has_unfinished_file)

@@ -86,6 +86,12 @@ class Offers:
             by_path.setdefault(marked_folder(record.name) or record.name, []).append(record)
         return by_path
 
+    @cached_property
+    def by_each_signer(self) -> list[Record]:
+        """One record of each signer."""
+        records = (*(source.record for source in self.sources), *self._records)
+        return list({record.signer: record for record in records}.values())
+
     def single_links(self) -> list[str]:
         return [record.name for record in self._records if link_text(record)]
 
@@ -140,6 +146,11 @@ class Offers:
                 return offer, path.removeprefix(above)
             above = above.rpartition("/")[0]
         return None, ""
+
+    def may_need_copy(self, link: Offer, is_selected: Callable[[str], bool]) -> bool:
+        """Return whether what a reader gets for a symlink depends on other paths."""
+        target, passed = self.follow(link)
+        return target is None or len(passed) > 1 or not is_selected(passed[0])
 
     def as_delivered(self, offer: Offer, is_selected: Callable[[str], bool]) -> Offer:
         """Return the offer of a copy instead of a symlink that would dangle in the reader's folder."""

@@ -11,6 +11,7 @@ from ringgossip._base.signature import Signature
 from ringgossip.checkpoints.observed_folder import ObservedFolder
 from ringgossip.checkpoints.previews import PreviewOffers
 from ringgossip.config import ShareFolder
+from ringgossip.folders.sharing.scans import Scan
 from ringgossip.folders.sharing.watcher import FolderParts
 from ringgossip.problems import Problem
 from ringgossip.trees.sending.mirror import TreeMirror
@@ -38,6 +39,10 @@ class TreeFolder(ObservedFolder):
         await super()._first_scan(found, now)
         paths = (marked_folder(name) or name for name in self._missing if name not in found)
         self.tree.missing_at_start([path for path in paths if self.tree.sorting.changes.state(path) is None])
+
+    async def _follow_up(self, scan: Scan, nursery: trio.Nursery) -> None:
+        self.tree.sorting.singles.is_in_scan = False
+        await super()._follow_up(scan, nursery)
 
     def problems(self) -> Iterator[Problem]:
         yield from super().problems()

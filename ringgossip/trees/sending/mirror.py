@@ -71,6 +71,7 @@ class TreeMirror:
         self.sorting = Sorting(share, engine, lambda path: self._state.tree.get(path) is not None)
         self.watching = Watching(events, scanning, self._on_found)
         self._state = State(Index(0), Tree())
+        self._has_seen_folder = False
         self._failure = ""
         self._retry_at = -math.inf
         self._failures = 0
@@ -100,6 +101,7 @@ class TreeMirror:
         self._ledger = await self._thread.call(partial(MirrorLedger, data, kind, self._number))
         try:
             await self._thread.call(partial(self._check_ledger, self._listed_index()))
+            self._left_singles = set(await self._thread.call(partial(self._ledger.fact, "left singles", [])))
             self._scanner = FolderScanner(
                 self.share, self._ledger, self.sorting.changes, self.watching.events
             )
@@ -130,13 +132,13 @@ class TreeMirror:
             ledger.clear()
             ledger.set_fact("folder", folder)
             ledger.set_fact("roots", [root])
-            self._state.refuses_older = True
 
-    async def _load(self) -> None:
+    async def _load(self, patience: float = LONGEST_WAIT) -> None:
         """Go on from our listed tree. If that is lost, begin a new lineage, which deletes nothing."""
         state = self._state
         state.record, state.index, state.tree = None, Index(secrets.randbelow(2**63 - 1) + 1), Tree()
-        give_up_at = trio.current_time() + LONGEST_WAIT
+        state.is_loaded = True
+        give_up_at = trio.current_time() + patience
         while (record := self._listed_index()) is not None:
             state.record = record
             try:
@@ -145,31 +147,37 @@ class TreeMirror:
                 if trio.current_time() < give_up_at:
                     await trio.sleep(_DEAD_POLL)
                     continue
+                state.is_loaded = False
+                if not patience:
+                    return
                 log.warning("%s is published anew: %s", self.share.folder, error)
                 await self._forget_states()
             else:
                 state.index, state.tree = source.index, source.tree
                 if source.record != record or source.is_earlier:
+                    state.must_publish = True  # Readers take the listed version again, since we are back.
                     await self._forget_states()
             break
         await self.watching.swept(self.watching.sweeps_done or 1)
-        await self._after_first_sweep()
+        self._doubt_first_deletions()
+        await self._find_left_behind()
 
     async def _forget_states(self) -> None:
         await self._thread.call(partial(self._ledger.set_fact, "is complete", False))
         await self._thread.call(self._ledger.clear)
         await self.watching.swept(self.watching.demand_sweep())
 
-    async def _after_first_sweep(self) -> None:
-        changes, deletions = self.sorting.changes, self.sorting.deletions
-        while self.watching.error is not None and not isinstance(self.watching.error, FileNotFoundError):
-            self._looked_at = trio.current_time()
-            await self.watching.swept(self.watching.sweeps_done + 1)
+    def _doubt_first_deletions(self) -> None:
+        """Call this after the first sweep. A folder that is missing at the start has it once it appears."""
+        self._has_seen_folder = self.watching.error is None
         if not self._has_kept_a_file():
-            deletions.in_doubt |= {path for path in changes if changes.state(path) == GONE}
-            self._state.may_be_unmounted = self.watching.error is not None
+            changes = self.sorting.changes
+            self.sorting.deletions.in_doubt |= {path for path in changes if changes.state(path) == GONE}
+
+    async def _find_left_behind(self) -> None:
+        deletions = self.sorting.deletions
         if not await self._thread.call(partial(self._ledger.fact, "is complete", False)):
-            deletions.left_behind = await self._thread.call(self._not_in_folder)
+            deletions.left_behind |= await self._thread.call(self._not_in_folder)
             self.on_left_behind()
 
     def _has_kept_a_file(self) -> bool:
@@ -185,9 +193,14 @@ class TreeMirror:
 
     def missing_at_start(self, names: list[str]) -> None:
         """Note the singles that were deleted while the peer was down."""
-        self.sorting.note(dict.fromkeys(names, GONE))
+        deletions = self.sorting.deletions
+        left_behind = self._left_singles.intersection(names)
+        self.sorting.note({name: GONE for name in names if name not in left_behind})
+        for name in left_behind:
+            self.sorting.singles.remove(name)
+        deletions.left_behind |= left_behind
         if not self._has_kept_a_file():
-            self.sorting.deletions.in_doubt.update(names)
+            deletions.in_doubt.update(set(names) - left_behind)
         self._wake.set()
 
     # --- the loop ---------------------------------------------------------------------------------
@@ -201,15 +214,20 @@ class TreeMirror:
             await self._thread.call(partial(self._check_ledger, self._listed_index()))
             await self.watching.swept(self.watching.demand_sweep())
             await self._load()
+        if not self._has_seen_folder and self.watching.error is None:
+            await self.watching.swept(self.watching.demand_sweep())
+            self._doubt_first_deletions()
         self._follow_singles()
         await self._follow_limits()
         if began >= self._loss_check_at:
             self._loss_check_at = began + _LOSS_INTERVAL
+            if not state.is_loaded:
+                await self._load(patience=0)  # Its holder may be back.
             await self._pack_lost_again()
         if began >= self._retry_at and self.watching.error is None:
             await self._publish_if_due(began)
         self._looked_at = began
-        is_tidy = self._own.end_dead(state.index)
+        is_tidy = not state.is_loaded or state.must_publish or self._own.end_dead(state.index)
         if changes:
             due_at = min(changes.quiet_at, changes.overdue_at(self._hurried_at))
             if trio.current_time() >= due_at:
@@ -255,7 +273,7 @@ class TreeMirror:
         """While its files are in the folder, a pack is only a cache."""
         state = self._state
         lost = self._own.lost_packs(state.index)
-        state.has_lost_pages = bool(self._own.lost_pages(state.index))
+        state.must_publish |= bool(self._own.lost_pages(state.index))
 
         def find() -> dict[str, bytes]:
             paths = (entry.path for entry in state.tree if entry.pack in lost)
@@ -271,10 +289,12 @@ class TreeMirror:
 
     async def _publish_if_due(self, now: float) -> None:
         sorting = self.sorting
-        due = sorting.changes.due(now, self.watching.known_until(), self._hurried_at)
-        if sorting.changes and (not due or self._awaits_singles(now)):
+        if sorting.changes and self._awaits_singles(now):
             return
-        if not (due or sorting.deletions.held or self._state.new_singles or self._state.has_lost_pages):
+        due = sorting.changes.due(now, self.watching.known_until(), self._hurried_at)
+        if sorting.changes and not due:
+            return
+        if not (due or sorting.deletions.held or self._state.new_singles or self._state.must_publish):
             return
         try:
             if self._is_too_large:
@@ -318,7 +338,9 @@ class TreeMirror:
         changes = self.sorting.changes
         since = changes.since - self.share.settle_seconds
         is_overdue = now >= changes.overdue_at(self._hurried_at)
-        return not is_overdue and self.sorting.singles.has_unsent(since, counts_truncated=False)
+        return not is_overdue and self.sorting.singles.has_unsent(
+            since, since + LONGEST_WAIT, counts_truncated=False
+        )
 
     # --- for the folder's singles, for people and for verbs ---------------------------------------
 
@@ -387,7 +409,7 @@ class TreeMirror:
         async with self._turn:
             await self._run_round({}, restoring)
             await self._thread.call(partial(self._ledger.set_fact, "is complete", False))
-            self.sorting.deletions.left_behind = await self._thread.call(self._not_in_folder)
+            self.sorting.deletions.left_behind |= await self._thread.call(self._not_in_folder)
             self.on_left_behind()
         self._wake.set()
         assert self._state.record is not None

@@ -64,7 +64,7 @@ class Reader:
     published_at: int
     lost_packs: Collection[int]
     logs_left: int  # how many files may still go singly because they were appended to
-    refuses_older: bool  # The ledger was lost, so a file with other bytes need not be a new save.
+    was_seen: Callable[[str], bool]  # If not, a file with an older mtime may be from a backup.
     is_gossip_key: Callable[[str], bool]
     is_single_delivery: Callable[[str], bool] | None  # These two take a path, and are set if the folder
     delivered_content: Callable[[str], str] | None  # also gets deliveries.
@@ -106,7 +106,7 @@ class Reader:
                 entry = before
             elif self.delivered_content and self.delivered_content(path) == content_of(entry):
                 return
-            elif before is not None and self.refuses_older and entry.modified_ns < before.modified_ns:
+            elif before is not None and entry.modified_ns < before.modified_ns and not self.was_seen(path):
                 result.outdated.append(path)
                 return
             elif entry.is_file:

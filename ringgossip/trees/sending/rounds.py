@@ -1,5 +1,6 @@
 """One round of a mirror: make the tree's next version from the changes that are due."""
 
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ from ringgossip.trees.rules.changes import (
     EMPTY_FOLDER,
     FILLED_FOLDER,
     GONE,
+    LONGEST_WAIT,
     UNKNOWN,
     is_file,
     is_folder,
@@ -43,6 +45,7 @@ from ringgossip.trees.sending.watching import Watching
 _MAX_AFTER: Final = 256  # singles that an index names
 _MAX_OUTDATED: Final = 100
 _MAX_WITHOUT_ROOM: Final = 20_000  # files that go singly, because those are served in place
+_JUDGING_SECONDS: Final = 5.0  # in which the scans of singles take up a file
 _COARSEST_TICK: Final = 2.0  # of a file system's clock, in seconds
 
 
@@ -67,11 +70,10 @@ class State:
     index: Index
     tree: Tree
     record: Record | None = None
-    refuses_older: bool = False  # see `Reader`
-    may_be_unmounted: bool = False  # The folder was missing at the start.
+    is_loaded: bool = False  # False if the listed index is lost, so that its parts must stay.
     new_singles: set[str] = field(default_factory=set)
     lost_packs: set[int] = field(default_factory=set)
-    has_lost_pages: bool = False
+    must_publish: bool = False  # The listed index names a page that is lost.
     outdated: dict[str, None] = field(default_factory=dict)
     released: dict[str, list[Record]] = field(default_factory=dict)  # see `TreeMirror.stand_ins`
 
@@ -111,15 +113,19 @@ class Round:
         others = await self._lost_authors() if deleted else []
         await self.thread.call(partial(self._edit, deleted, signed_at, others))
         after = sorting.singles.finished()[-_MAX_AFTER:]
-        if published := await self._version.finish(after, self._note_root):
+        if published := await self._version.finish(after, self._note_root, is_forced=state.must_publish):
             state.index, state.record = published
             state.tree = self._version.tree
+            state.is_loaded = True
         state.new_singles.difference_update(new_singles)
-        state.has_lost_pages = state.refuses_older = False
+        state.must_publish = False
         self._release(deleted, since)
         handled = (path for path, known in self._due.items() if known in (GONE, EMPTY_FOLDER))
         sorting.deletions.carried_out(handled, left_behind)
-        await self.thread.call(partial(self._store_states, not sorting.deletions.left_behind))
+        left = sorting.deletions.left_behind
+        await self.thread.call(
+            partial(self._store_states, not left, [path for path in listed if path in left])
+        )
         sorting.changes.done(self._due.items(), began)
 
     async def _add_files(self) -> None:
@@ -140,7 +146,7 @@ class Round:
             published_at=self._published_at,
             lost_packs=self.state.lost_packs,
             logs_left=self.sorting.logs_left,
-            refuses_older=self.state.refuses_older,
+            was_seen=lambda path: self.ledger.state(path) != GONE,
             is_gossip_key=self.engine.is_gossip_key,
             is_single_delivery=self.delivered and self.delivered.is_single,
             delivered_content=self.delivered and self.delivered.content_at,
@@ -182,20 +188,21 @@ class Round:
         gone = [path for path, state in due.items() if state == GONE]
         if not (gone or deletions.held):
             return [], []
-        held = {path: self.sorting.changes.state(path) or GONE for path in deletions.held}
         has_a_file = await self.thread.call(self.scanner.has_a_file)
-        is_unfinished = singles.has_unsent(since - self.share.settle_seconds, counts_truncated=True)
+        # A small file turns out to be truncated only in the round that reads it, however long that takes.
+        until = min(deletions.until, max(since + LONGEST_WAIT, trio.current_time() + _JUDGING_SECONDS))
+        is_unfinished = singles.has_unsent(since - self.share.settle_seconds, until, counts_truncated=True)
+        if deletions.until == math.inf and any(path not in due for path in self.sorting.changes):
+            is_unfinished = True  # The folder is not quiet, and the next round reads its latest files.
+            until += LONGEST_WAIT
         if not deletions.may_go(has_a_file=has_a_file, has_unfinished_file=is_unfinished):
             for path in [path for path, state in due.items() if state in (GONE, EMPTY_FOLDER)]:
                 if self.sorting.changes.state(path) == (state := due.pop(path)):
                     self.sorting.changes.set_aside(path, state)
-                    deletions.hold([path], since)
+                    deletions.hold([path], since, until)
             return [], []
-        due |= {path: state for path, state in held.items() if path in deletions.held}
+        due |= {path: self.sorting.changes.state(path) or GONE for path in deletions.held}
         gone = [path for path, state in due.items() if state == GONE]
-        if self.state.may_be_unmounted and not self.scanner.has_kept_a_file:
-            deletions.in_doubt.update(gone)
-        self.state.may_be_unmounted = False
         in_doubt = sorted(deletions.in_doubt.intersection(gone))
         left_behind = (
             await self.thread.call(partial(self._doubtful, in_doubt, singles.listed())) if in_doubt else set()
@@ -270,10 +277,11 @@ class Round:
 
     def _note_root(self, index: bytes) -> None:
         """The ledger is right for both the last version and the next. Blocks."""
+        self.ledger.set_fact("is complete", False)  # until it has the new files
         last = "" if self.state.record is None else self.state.record.root.hex()
         self.ledger.set_fact("roots", [last, content_root(index, CHUNK_BYTES)], durable=True)
 
-    def _store_states(self, is_complete: bool) -> None:
+    def _store_states(self, is_complete: bool, left_singles: list[str]) -> None:
         """Blocks. A state is not kept if a write within its clock tick could leave it as it is."""
         states = [(path, state) for path, state in self._due.items() if is_valid_path(path)]
         if self.share.settle_seconds < _COARSEST_TICK:
@@ -284,3 +292,4 @@ class Round:
             ]
         self.ledger.put(sorted(states))
         self.ledger.set_fact("is complete", is_complete)
+        self.ledger.set_fact("left singles", left_singles)

@@ -214,6 +214,7 @@ class FolderScanner:
             self._events.unwatch(path)
             for name, inner in self._known_in(path).items():
                 self._note(_join(path, name), inner, GONE)
+            state = state if self._selection.matches(path) else GONE
         if self._is_reported(path, before, state):
             self._found[path] = state
 

@@ -19,7 +19,6 @@ from ringgossip.folders.sharing.listing import subject_of
 from ringgossip.folders.sharing.scans import MANY_FILES, Scan
 from ringgossip.folders.sharing.selection import Selection
 from ringgossip.protocol.peer.queries import Queries
-from ringgossip.trees.rules.changes import LONGEST_WAIT
 from ringgossip.trees.sending.watching import Watching
 
 _IDLE_SECONDS = 5.0
@@ -32,6 +31,7 @@ class Singles:
         self.paths: set[str] = set()
         self.links: set[str] = set()  # those of them that are symlinks
         self.to_examine: dict[str, None] = {}
+        self.is_in_scan = False  # Some of those were taken, and `settling` has yet to learn of them.
         self.handed_at = -math.inf
         self.wake: Callable[[], None] = lambda: None
         self.settling: Settling | None = None  # that of the scans which examine them
@@ -70,19 +70,17 @@ class Singles:
         self.handed_at = trio.current_time()
         self.wake()
 
-    def has_unsent(self, since: float, *, counts_truncated: bool) -> bool:
-        """Return whether a finished file that changed in the minute from `since` on has yet to be signed."""
+    def has_unsent(self, since: float, until: float, *, counts_truncated: bool) -> bool:
+        """Return whether a finished file that changed between these times has yet to be signed."""
         settling = self.settling
-        if settling is None or (
-            self.handed_at >= since and settling.scanned_at < self.handed_at <= since + LONGEST_WAIT
-        ):
+        if settling is None or ((self.to_examine or self.is_in_scan) and since <= self.handed_at <= until):
             return True
         names = [name for name, _ in settling.changes()] + (
             list(settling.refused) if counts_truncated else []
         )
         for seen in (settling.seen[name] for name in names if name not in settling.logs):
             is_unsent = seen.is_truncated if seen.done == seen.signature else not seen.is_growing
-            if is_unsent and since <= seen.since < since + LONGEST_WAIT:
+            if is_unsent and since <= seen.since < until:
                 return True
         return False
 
@@ -158,6 +156,7 @@ class SingleScans:
         attempts, singles = self._attempts, self._singles
         settling, error = attempts.settling, self._watching.error
         names, singles.to_examine = singles.to_examine, {}
+        singles.is_in_scan = bool(names)
         if is_first or error or self._had_error:
             names |= dict.fromkeys([*singles.paths, *settling.seen])
         # A file also depends on its writer, and a symlink on its target.

@@ -27,7 +27,7 @@ from ringgossip.trees.rules.tree import Page, Tree
 from ringgossip.trees.sending.own_parts import OwnParts
 from ringgossip.trees.sending.reading import Read, Reader, copy_entries
 
-TOO_MANY: Final = f"it has more than {MAX_ENTRIES:,} small files: mirror its subfolders under several names"
+TOO_MANY: Final = f"it has over {MAX_ENTRIES:,} small files: split it into several kinds, and restart"
 _MAX_UNPAGED: Final = 20_000  # entries that wait for their pages, uncompressed
 
 
@@ -120,12 +120,12 @@ class NextVersion:
             await self._add_pack(sum(entry.size for entry in moving), partial(copy_entries, moving, packs))
 
     async def finish(
-        self, after: Iterable[Record], note_root: Callable[[bytes], None]
+        self, after: Iterable[Record], note_root: Callable[[bytes], None], *, is_forced: bool
     ) -> tuple[Index, Record] | None:
         """Publish the version, unless nothing has changed. `note_root` blocks, and is called before that."""
         await self._apply()
         lost = self._own.lost_pages(self._before)
-        if self.tree.pages == self._old_tree.pages and not lost:
+        if self.tree.pages == self._old_tree.pages and not is_forced:
             return None
         if len(self.tree) > MAX_ENTRIES:
             raise ArtifactRefused(TOO_MANY)
