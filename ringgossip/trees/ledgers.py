@@ -109,7 +109,12 @@ def _fact(name: str, value: object) -> tuple[str, list[tuple[str, str]]]:
 
 
 class MirrorLedger(_Ledger):
-    """The state in which an author last handled each path. An outdated row only has its file read again."""
+    """The state in which an author last handled each path. An outdated row only has its file read again.
+
+    Its facts: the `folder`, and the `roots` of the indexes, for which the rows are right. Whether it `is
+    complete`, with a row for each entry. The generation whose rows are still `unstored`. The
+    `left singles`, whose files were missing in doubt.
+    """
 
     _TABLE = (
         "CREATE TABLE states (folder TEXT, name TEXT, state BLOB, PRIMARY KEY (folder, name)) WITHOUT ROWID"
@@ -134,7 +139,8 @@ class MirrorLedger(_Ledger):
         )
 
     def clear(self) -> None:
-        self._write(("DELETE FROM states", [()]))
+        """Forget all paths, so that no entry counts as deleted."""
+        self._write(("DELETE FROM states", [()]), _fact("is complete", False), _fact("unstored", 0))
 
 
 def _split(path: str) -> tuple[str, str]:

@@ -20,6 +20,7 @@ from ringgossip.trees.parts import PartLost
 from ringgossip.trees.rules import packs as pack_rules
 from ringgossip.trees.rules import tree as tree_rules
 from ringgossip.trees.rules.format import SMALL_BYTES
+from ringgossip.trees.sending.rounds import Round
 from tests.helpers.virtual import virtual_time
 from tests.helpers.virtual.scenarios import on, problems
 from tests.trees.folders import (
@@ -342,6 +343,19 @@ async def test_replaced_author_ends_nothing_while_the_only_holder_is_away(start,
         await trio.sleep(150)
     await start(late)
     await are_equal(b, late)
+
+
+@pair
+async def test_file_that_is_deleted_after_a_kill_right_after_signing_goes(start, a, b):
+    write(a, "stays")
+    await are_equal(a, b)
+    with mock.patch.object(Round, "_store_states"):
+        deleted = write(a, "deleted")
+        await has_files(b, files(a))
+        await a.stop()
+    deleted.unlink()
+    await start(a)
+    await are_equal(a, b)
 
 
 @pair

@@ -21,6 +21,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone
 from ringgossip.folders.publishing.publisher import Publisher
 from ringgossip.folders.sharing.folder_events import FolderEvents
+from ringgossip.folders.sharing.selection import selection_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.runtime.engine import Engine
@@ -128,7 +129,6 @@ class TreeMirror:
         ledger, folder = self._ledger, str(self.share.folder.absolute())
         root = "" if record is None else record.root.hex()
         if root not in ledger.fact("roots", []) or folder != ledger.fact("folder", ""):
-            ledger.set_fact("is complete", False)
             ledger.clear()
             ledger.set_fact("folder", folder)
             ledger.set_fact("roots", [root])
@@ -159,13 +159,20 @@ class TreeMirror:
                     await self._forget_states()
             break
         await self.watching.swept(self.watching.sweeps_done or 1)
+        await self._find_unstored_deletions()
         self._doubt_first_deletions()
         await self._find_left_behind()
 
     async def _forget_states(self) -> None:
-        await self._thread.call(partial(self._ledger.set_fact, "is complete", False))
         await self._thread.call(self._ledger.clear)
         await self.watching.swept(self.watching.demand_sweep())
+
+    async def _find_unstored_deletions(self) -> None:
+        """A kill right after signing leaves entries without rows, whose deletion no scan would show."""
+        version = await self._thread.call(partial(self._ledger.fact, "unstored", 0))
+        if version and self.watching.error is None:
+            missing = await self._thread.call(partial(self._not_in_folder, version))
+            self.sorting.note(dict.fromkeys(filter(selection_of(self.share).selects, missing), GONE))
 
     def _doubt_first_deletions(self) -> None:
         """Call this after the first sweep. A folder that is missing at the start has it once it appears."""
@@ -185,9 +192,10 @@ class TreeMirror:
         singles = () if settling is None else settling.seen.values()
         return self._scanner.has_kept_a_file or any(seen.is_original for seen in singles)
 
-    def _not_in_folder(self) -> set[str]:
+    def _not_in_folder(self, version: int | None = None) -> set[str]:
         """Return the entries that this folder is not known to have had. Blocks."""
-        paths = (entry.path for entry in self._state.tree if entry.type != WHITEOUT)
+        entries = (entry for entry in self._state.tree if version in (None, entry.version))
+        paths = (entry.path for entry in entries if entry.type != WHITEOUT)
         unseen = (path for path in paths if self.sorting.changes.state(path) is None)
         return {path for path in unseen if self._ledger.state(path) == GONE}
 

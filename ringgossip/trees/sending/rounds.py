@@ -277,7 +277,7 @@ class Round:
 
     def _note_root(self, index: bytes) -> None:
         """The ledger is right for both the last version and the next. Blocks."""
-        self.ledger.set_fact("is complete", False)  # until it has the new files
+        self.ledger.set_fact("unstored", self._version.generation)  # until it has the new files
         last = "" if self.state.record is None else self.state.record.root.hex()
         self.ledger.set_fact("roots", [last, content_root(index, CHUNK_BYTES)], durable=True)
 
@@ -292,4 +292,5 @@ class Round:
             ]
         self.ledger.put(sorted(states))
         self.ledger.set_fact("is complete", is_complete)
+        self.ledger.set_fact("unstored", 0)
         self.ledger.set_fact("left singles", left_singles)
