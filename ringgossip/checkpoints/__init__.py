@@ -21,5 +21,8 @@
 | a restarted job sets a broken step aside | `rules/mirror/resuming.py`, `resuming/own_steps.py` |
 
 `folders/` scans, publishes and delivers the files, and `weights/` encodes them as deltas. The core sees these
-rules through `rules/machines.py`. No other capability imports this package.
+rules through `rules/machines.py`. Only `trees/` builds on this package.
 """
+
+# The modules that other capabilities may import.
+INTERFACE = ("observed_folder", "previews", "rules.tombstones")

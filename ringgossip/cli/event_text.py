@@ -11,6 +11,7 @@ from ringgossip._base.text import (
     seconds_text,
     utc_text,
 )
+from ringgossip._base.tree_names import is_tree_part
 from ringgossip.events import Event
 from ringgossip.protocol.membership.releases import too_old
 
@@ -24,6 +25,8 @@ def is_news(event: Event) -> bool:
     """Return whether an event is logged without `--verbose`: mainly membership changes and problems."""
     if isinstance(event, events.ArtifactExpired) and is_batch_key(event.artifact):
         return False  # A queue ends many a second.
+    if isinstance(event, events.ArtifactExpired) and is_tree_part(event.artifact.split("/", 2)[-1]):
+        return False  # Each change ends some. The author logs which of the user's files it deletes.
     return isinstance(event, _LOGGED_EVENTS)
 
 

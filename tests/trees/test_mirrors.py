@@ -205,6 +205,7 @@ async def test_retention_ends_only_the_files_that_it_matches(start, a, b):
 @pair
 async def test_deletion_spreads_and_the_version_before_comes_back(start, a, b):
     fill(a)
+    write(a, "class-1/large", LARGE)
     await are_equal(a, b)
     await trio.sleep(10)
     whole = tree(b)
@@ -214,7 +215,7 @@ async def test_deletion_spreads_and_the_version_before_comes_back(start, a, b):
     await trio.sleep(30)
     assert len(packs(a)) < 3
     await a.peer.rollback("dataset", "class-1", to=1)
-    await until_is(lambda: len(files(b)), lambda: 16)
+    await until_is(lambda: len(files(b)), lambda: 17)
     await a.peer.rollback("dataset", "class-2/2.jpg", to=1, save=True)
     await until_is(lambda: tree(b), lambda: whole)
     await a.stop()
@@ -222,7 +223,7 @@ async def test_deletion_spreads_and_the_version_before_comes_back(start, a, b):
     await trio.sleep(20)
     assert tree(b) == whole and "left_behind" in problems(a)
     assert len((await a.peer.expire(top(a)))["expired"]) == 72
-    await are_equal(a, b)
+    await has_files(b, files(a) | {"class-1/large": LARGE})
 
 
 @pair
@@ -531,6 +532,37 @@ async def test_second_trainer_takes_over_a_lost_ones_data_set(start, old, new, b
     assert files(new) == files(b)
 
 
+@on(a=AUTHOR | READER, t=AUTHOR | READER)
+async def test_deleted_correction_does_not_bring_back_the_original(start, a, t):
+    write(a, "stays")
+    write(a, "file", b"\0wrong")
+    await are_equal(a, t)
+    await trio.sleep(20)
+    write(t, "file", b"\0right")
+    await until_is(lambda: files(a)["file"], lambda: b"\0right")
+    await trio.sleep(20)
+    (top(t) / "file").unlink()
+    await trio.sleep(60)
+    assert "file" not in files(a).keys() | files(t).keys()
+
+
+@pair
+async def test_copy_with_the_same_times_is_taken_over(start, a, b):
+    await b.stop()
+    fill(a, 20)
+    await trio.sleep(20)
+    before = packs(a)
+    fill(a, 20)
+    await trio.sleep(20)
+    assert packs(a) == before
+    shutil.copytree(top(a), top(b), dirs_exist_ok=True)
+    await start(b)
+    await b.peer.wait_for_all("dataset")
+    write(a, "class-1/1.jpg", b"\0changed")
+    (top(a) / "class-2/2.jpg").unlink()
+    await are_equal(a, b)
+
+
 # --- one file -------------------------------------------------------------------------------------
 
 
@@ -556,6 +588,8 @@ async def test_one_file_can_be_awaited_listed_and_rolled_back(start, a, b):
     await start(a)
     await trio.sleep(30)
     assert files(b)["prompts/system"] == b"\0good"
+    (top(a) / "prompts/system").unlink()
+    await has_files(b, files(a))
     write(a, "prompts/system", b"\0better")
     await are_equal(a, b)
 

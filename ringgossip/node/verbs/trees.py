@@ -1,5 +1,6 @@
 """`wait`, `versions` and `rollback` under a custom kind, whose names may be entries of trees, or symlinks."""
 
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -10,7 +11,7 @@ import trio
 from ringgossip._base.tree_names import is_tree_index, is_tree_part
 from ringgossip.content.named_paths import link_metadata, link_text
 from ringgossip.content.record import EXECUTABLE as IS_EXECUTABLE
-from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Scalar
+from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record, Scalar
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.folders.publishing.publisher import Publication, Publisher
 from ringgossip.kind_names import is_named_kind
@@ -334,14 +335,38 @@ class TreeVerbs:
                 raise OperationFailed(
                     f"these files are in a tree: roll them back on a node that mirrors {request.kind}"
                 )
-            if restoring.entries and mirror is not None:
-                record = await mirror.restore(restoring)
-                return RolledBack(record, unchanged=False, restored=(record,))
+            restored = [await mirror.restore(restoring)] if restoring.entries and mirror is not None else []
+            restored += await self._restore_singles(key, request, folder)
+            if restored:
+                return RolledBack(restored[0], unchanged=False, restored=tuple(restored))
             if not folder and (index := self._query.record(key)):
                 return RolledBack(index, unchanged=True)
         if not folder:
             raise UsageError(f"{request.name} is not the index of a tree: see `ringgossip artifacts`")
         return None
+
+    async def _restore_singles(self, key: ArtifactKey, request: RollbackRequest, folder: str) -> list[Record]:
+        """Roll back the large files that an author's folder had with a version of its tree."""
+        indexes: list[KeptVersion] = await self._engine.request(
+            HistoryRequest(key.kind, key.name, key.origin)
+        )
+        began = max((kept.published_at for kept in indexes if kept.sequence <= request.to), default=0)
+        ended = min((kept.published_at for kept in indexes if kept.sequence > request.to), default=math.inf)
+        history: list[KeptVersion] = await self._engine.request(HistoryRequest(key.kind, "", key.origin))
+        chosen: dict[str, KeptVersion] = {}
+        for kept in sorted(history, key=lambda kept: kept.published_at):
+            name = kept.key.name
+            is_inside = not is_tree_part(name) and (not folder or name.startswith(f"{folder}/"))
+            was_there = kept.published_at < ended and kept.ended_at > began
+            # A file that was added while this version counted has no later one of the tree to show for it.
+            if is_inside and was_there and (kept.published_at <= began or self._query.is_unlisted(kept.key)):
+                chosen.setdefault(name, kept)
+        requests = (
+            RollbackRequest(key.kind, name, kept.sequence, key.origin, request.timeout)
+            for name, kept in chosen.items()
+        )
+        answers = [await self._publisher.roll_back(request) for request in requests]
+        return [answer.record for answer in answers if not answer.unchanged]
 
     async def _publish_singly(self, offer: Offer, request: RollbackRequest) -> RolledBack:
         """One file comes back as a single, which any node can sign."""

@@ -8,7 +8,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.folders.delivery.destination import MAX_LISTED
 from ringgossip.trees.delivery.planning import Action, Failure
-from ringgossip.trees.rules.verdicts import Verdict
+from ringgossip.trees.rules.verdicts import Use, Verdict
 
 _REPLACE_SECONDS: Final = 2.0  # for which a user's file must be unchanged before it gets a backup
 _PUBLISH_SECONDS: Final = 120.0  # more, in a shared folder, where it may be a new save
@@ -81,6 +81,10 @@ class Obstacles:
 
 
 def _why_blocked(action: Action) -> str:
-    why = "was not put there by ringgossip" if action.row is None else "was modified after its delivery"
+    why = (
+        "was not put there by ringgossip"
+        if action.row is None or action.row.use == Use.USERS
+        else "was modified after its delivery"
+    )
     remedy = "the next version replaces it" if action.rule.replace else "set `replace: true`"
     return f"it {why}; move it away, or {remedy}"

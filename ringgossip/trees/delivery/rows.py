@@ -6,6 +6,7 @@ taken.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from ringgossip.folders.writing.folder import DeliveryFolder
 from ringgossip.kinds import FILES
@@ -51,7 +52,9 @@ def hand_over(planning: Planning, files: DeliveryFolder, row: Row) -> bool:
     found = Disk(planning.folder).found_at(row.path, [(row.content, row.size)])
     entry = DeliveredPath(offer.record.key)
     if row.type == FOLDER:
-        pass  # An empty folder is in the way of nothing that could not use it.
+        if offer.entry.type != FOLDER:
+            with suppress(OSError):  # It has got files.
+                (planning.folder / row.path).rmdir()
     elif found is not None and found.content == row.content and row.use == Use.OURS:
         if row.type == LINK:
             content = Content(target=row.content.removeprefix(">"))

@@ -234,6 +234,7 @@ class TreeMirror:
             await self._pack_lost_again()
         if began >= self._retry_at and self.watching.error is None:
             await self._publish_if_due(began)
+        state.restored_to_end = self._own.end(state.restored_to_end)
         self._looked_at = began
         is_tidy = not state.is_loaded or state.must_publish or self._own.end_dead(state.index)
         if changes:

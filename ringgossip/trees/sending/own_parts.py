@@ -14,9 +14,9 @@ from typing import Final
 import trio
 
 from ringgossip._base.tree_names import INDEX, tree_prefix
+from ringgossip.checkpoints.rules.tombstones import Replaced, tombstone_attrs
 from ringgossip.config import ShareFolder
-from ringgossip.content.order import mirror_series
-from ringgossip.content.record import ArtifactKey, Record, Scalar, VersionAttributes
+from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.folders.publishing.publisher import Publication, Publisher
 from ringgossip.net.thread_pools import Workers
 from ringgossip.protocol.replicas.holdings.required_copies import Purpose
@@ -128,9 +128,14 @@ class OwnParts:
             return False
         safe = self.last_safe(index)
         needed = {key for key, _ in parts_of(self.key, safe)} if safe else set()
-        with self._engine.together():
-            for record in dead:
-                if record.key not in needed:
-                    ended = VersionAttributes(expired=True, series=mirror_series(record.kind, record.name))
-                    self._engine.perform(self._engine.core.expire(record, ended, now))
+        self.end([record for record in dead if record.key not in needed])
         return False
+
+    def end(self, records: list[Record]) -> list[Record]:
+        """End our artifacts into the history; return those that are still listed, for another try."""
+        left = [record for record in records if self._query.record(record.key) == record]
+        with self._engine.together():
+            for record in left:
+                ended = tombstone_attrs(record, Replaced.BY_NOTHING, ())
+                self._engine.perform(self._engine.core.expire(record, ended, trio.current_time()))
+        return left

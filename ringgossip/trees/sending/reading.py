@@ -48,6 +48,7 @@ class Read:
     """The result for some paths. Those that it does not name are unchanged."""
 
     entries: list[Entry] = field(default_factory=list)
+    amended: dict[str, Entry | None] = field(default_factory=dict)  # without new bytes
     singles: list[str] = field(default_factory=list)
     changed: list[str] = field(default_factory=list)
     outdated: list[str] = field(default_factory=list)  # older than their entries, as after a restore
@@ -102,9 +103,13 @@ class Reader:
             entry, data = self._link(path, state) if is_link(state) else self._file(path, state, folder)
             if before is not None and before[:3] == entry[:3]:
                 if before.pack not in self.lost_packs:
+                    if before.is_file and before.modified_ns != entry.modified_ns:
+                        result.amended[path] = before._replace(modified_ns=entry.modified_ns)
                     return
                 entry = before
             elif self.delivered_content and self.delivered_content(path) == content_of(entry):
+                if before is not None:  # Another author's file has replaced ours, which must not come back.
+                    result.amended[path] = None
                 return
             elif before is not None and entry.modified_ns < before.modified_ns and not self.was_seen(path):
                 result.outdated.append(path)

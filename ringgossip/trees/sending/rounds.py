@@ -11,11 +11,14 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.bounded import put_newest
+from ringgossip._base.log import log
+from ringgossip._base.text import names_text, quoted
 from ringgossip.config import ShareFolder
 from ringgossip.content.batches import CHUNK_BYTES
 from ringgossip.content.record import Record
 from ringgossip.folders.sharing.selection import selection_of
 from ringgossip.net.thread_pools import Workers
+from ringgossip.protocol.catalog.rollback import FROM_TREE
 from ringgossip.runtime.engine import Engine
 from ringgossip.trees.known import KnownTrees
 from ringgossip.trees.ledgers import MirrorLedger
@@ -75,6 +78,7 @@ class State:
     lost_packs: set[int] = field(default_factory=set)
     must_publish: bool = False  # The listed index names a page that is lost.
     outdated: dict[str, None] = field(default_factory=dict)
+    restored_to_end: list[Record] = field(default_factory=list)  # rollbacks, which no scan of singles knows
     released: dict[str, list[Record]] = field(default_factory=dict)  # see `TreeMirror.stand_ins`
 
 
@@ -113,10 +117,13 @@ class Round:
         others = await self._lost_authors() if deleted else []
         await self.thread.call(partial(self._edit, deleted, signed_at, others))
         after = sorting.singles.finished()[-_MAX_AFTER:]
+        before = state.record
         if published := await self._version.finish(after, self._note_root, is_forced=state.must_publish):
             state.index, state.record = published
             state.tree = self._version.tree
             state.is_loaded = True
+            if before is not None and self._deleted_files:
+                self._log_deletion(before)
         state.new_singles.difference_update(new_singles)
         state.must_publish = False
         self._release(deleted, since)
@@ -244,6 +251,7 @@ class Round:
         for entry in tree.select(sorted([*deleted, *filled])):
             if entry.type != WHITEOUT:
                 version.set(entry.path, None)
+        self._deleted_files = [entry.path for entry in tree.select(sorted(deleted)) if entry.is_file]
         for source in lost_authors:
             for entry in source.tree.select(sorted(deleted)):
                 version.set(entry.path, new(entry.path, WHITEOUT))
@@ -253,11 +261,19 @@ class Round:
             if not (is_there or is_delivered) and is_valid_path(path) and selection.matches(path):
                 version.set(path, new(path, FOLDER))
 
+    def _log_deletion(self, before: Record) -> None:
+        undo = quoted("ringgossip", "rollback", before.kind, before.name, "--to", str(before.sequence))
+        names = names_text(self._deleted_files)
+        log.info("readers of %s delete %s; to undo that, run `%s`", self.share.folder, names, undo)
+
     def _release(self, deleted: list[str], since: float) -> None:
         """Let the deleted singles end, once what was written with their deletion is safe."""
         state, singles = self.state, self.sorting.singles
         listed = singles.listed()
         ending = [*deleted, *(path for path, known in self._due.items() if is_folder(known))]
+        seen_at = 1000 * self.engine.core.query.wall(since)
+        restored = (listed[path] for path in ending if path in listed and FROM_TREE in listed[path].metadata)
+        state.restored_to_end += (record for record in restored if record.attrs.published_at <= seen_at)
         state.released = {
             path: state.released[path]
             for path in state.released

@@ -67,6 +67,7 @@ class NextVersion:
                 return result.entries
 
             await self._add_pack(sum(size_of(states[path]) for path in group), write)
+            self._edits |= result.amended
             on_read(result)
 
         await for_each(in_packs((path, size_of(states[path])) for path in paths), add, at_once=4)
@@ -96,7 +97,8 @@ class NextVersion:
         async with self._writing:
             edits, self._edits = self._edits, {}
             self.tree, replaced = await self._thread.call(partial(self.tree.edited, edits))
-            self._packs = without(self._packs, replaced)
+            moved = (old for old in replaced if (new := edits[old.path]) is None or new[7:] != old[7:])
+            self._packs = without(self._packs, moved)
 
     async def _rewrite_packs(self) -> None:
         paths = self._own.pack_paths(self._before)
