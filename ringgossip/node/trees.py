@@ -38,7 +38,7 @@ class Trees:
         self._known: dict[str, KnownTrees] = {}
         self._files: dict[str, TreeFiles] = {}
         self._delivered: dict[tuple[Destination, str], DeliveredTrees] = {}
-        self._to_start: list[tuple[str, Callable[[], Awaitable[None]]]] = []
+        self._tasks: list[tuple[str, Callable[[], Awaitable[None]]]] = []
         self._added = trio.Event()
 
     def known(self, kind: str) -> KnownTrees:
@@ -57,16 +57,18 @@ class Trees:
         return [trees for trees in self._delivered.values() if kind in (None, trees.kind) and trees.rules]
 
     def _start(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
-        self._to_start.append((what, work))
+        self._tasks.append((what, work))
         self._added.set()
 
     async def run(self) -> None:
         """Load and deliver trees until cancelled."""
+        started = 0  # If a bug ends this task, its next run starts them all again.
         async with trio.open_nursery() as nursery:
             while True:
                 self._added = trio.Event()
-                while self._to_start:
-                    nursery.start_soon(self._engine.faults.keep_running, *self._to_start.pop(0))
+                for what, work in self._tasks[started:]:
+                    nursery.start_soon(self._engine.faults.keep_running, what, work)
+                started = len(self._tasks)
                 await self._added.wait()
 
     # --- inputs -----------------------------------------------------------------------------------

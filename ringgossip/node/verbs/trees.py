@@ -235,6 +235,12 @@ class TreeVerbs:
 
     # --- all names --------------------------------------------------------------------------------
 
+    async def wait_for_tree(self, index: Artifact, timeout: float) -> Artifact:
+        """`wait --delivered` for the index that `artifacts` lists: return the folder that has its files."""
+        self._deliveries.getting(index.kind)  # Raises if no rule delivers it.
+        await self.with_all(index.kind, [], trio.current_time() + timeout)
+        return index._replace(path=str(self._trees.delivered(index.kind)[0].folder))
+
     def has_a_file(self, kind: str) -> bool:
         return any(trees.has_a_file() for trees in self._trees.delivered(kind))
 
@@ -266,7 +272,10 @@ class TreeVerbs:
         }
         rows = [] if trees.count > MAX_LISTED_FILES else await trees.rows(None, 2 * MAX_LISTED_FILES)
         if not rows:
-            return [index._replace(path=str(trees.folder)) for index in indexes.values()]
+            # They are too many, or are our own originals.
+            has_files = (index for index in indexes.values() if index.metadata.get("bytes"))
+            shown = (index for index in has_files if trees.count or index.origin == self._query.name)
+            return [index._replace(path=str(trees.folder)) for index in shown]
 
         def artifact(row: Row) -> Artifact:
             root = "" if row.type == LINK else row.content

@@ -8,7 +8,7 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip._base.text import BUCKET_NAME, names_text
-from ringgossip._base.tree_names import is_tree_part
+from ringgossip._base.tree_names import is_tree_index, is_tree_part
 from ringgossip.checkpoints.resuming.own_saves import OwnSaves, touch_newest
 from ringgossip.checkpoints.resuming.own_steps import OwnSteps
 from ringgossip.checkpoints.rules.mirror.resuming import (
@@ -116,6 +116,10 @@ class VersionVerbs:
         self._engine.require_open()
         kind, name = self._engine.kind_of(kind), require_artifact_name(name)
         request = WaitRequest(kind, name, origin, newer_than, version, timeout, is_whole=not delivered)
+        if delivered and is_tree_index(name):
+            deadline = trio.current_time() + timeout
+            index = await self._wait_for_artifact(request, delivered=False)
+            return await self.in_trees.wait_for_tree(index, _until(deadline))
         if is_named_kind(kind) and not is_tree_part(name):
             return await self.in_trees.wait_for(request, delivered, self._wait_for_file)
         return await self._wait_for_file(request, delivered)

@@ -12,7 +12,7 @@ import trio
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
-from ringgossip._base.text import names_text, quoted
+from ringgossip._base.text import names_text, rollback_command
 from ringgossip.config import ShareFolder
 from ringgossip.content.batches import CHUNK_BYTES
 from ringgossip.content.record import Record
@@ -262,7 +262,7 @@ class Round:
                 version.set(path, new(path, FOLDER))
 
     def _log_deletion(self, before: Record) -> None:
-        undo = quoted("ringgossip", "rollback", before.kind, before.name, "--to", str(before.sequence))
+        undo = rollback_command(before.kind, before.origin, before.name, before.sequence)
         names = names_text(self._deleted_files)
         log.info("readers of %s delete %s; to undo that, run `%s`", self.share.folder, names, undo)
 
