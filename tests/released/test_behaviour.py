@@ -12,7 +12,21 @@ from tests.released.behaviour.playing import SETUPS, play
 from tests.released.surface import RELEASE
 
 RECORDED = json.loads((RELEASE / "behaviour.json").read_text())
-WITH_TREE = ("data set", "truncated")
+INDEX = "a/tree.ringgossip/a/0/index"
+# The changelog's break: `artifacts` lists a tree instead of its files. `wait` prints the folder for it.
+WITH_TREE = {
+    "data set": {
+        "1 listed": ["a/train/_SUCCESS", "a/train/part-0.bin", "a/train/part-1.bin", INDEX],
+        "2 listed": ["a/train/_SUCCESS", "a/train/part-0.bin", "a/train/part-2.bin", INDEX],
+        "wait": ["train/_SUCCESS", "train/part-0.bin", "train/part-2.bin", "."],
+    },
+    "truncated": {
+        "1 listed": [INDEX],
+        "2 listed": [INDEX],
+        "3 listed": ["a/index.json", INDEX],
+        "wait": ["index.json", "."],
+    },
+}
 
 
 @pytest.mark.slow
@@ -21,17 +35,7 @@ WITH_TREE = ("data set", "truncated")
 def test_reader_sees_what_was_recorded(name: str, tmp_path: Path) -> None:
     if name == "fetch" and not shutil.which("rsync"):
         pytest.skip("rsync is not installed")
-    seen, recorded = play(name, tmp_path), RECORDED[name]
-    if name in WITH_TREE:
-        assert not any("exit code" in line for line in seen["wait"] if "tree.ringgossip" in line)
-        seen, recorded = _without_records(seen), _without_records(recorded)
-    assert seen == recorded
-
-
-def _without_records(seen: dict) -> dict:
-    """`artifacts` lists a tree instead of its files, and `wait --all` prints those first."""
-    kept = {key: value for key, value in seen.items() if not key.endswith("listed") and key != "wait"}
-    return kept | {"wait --all": sorted(seen["wait --all"])}
+    assert play(name, tmp_path) == RECORDED[name] | WITH_TREE.get(name, {})
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,8 @@
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
+from heapq import merge
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -37,7 +39,6 @@ from ringgossip.trees.rules.verdicts import Row, Use, content_of
 
 MAX_LISTED_FILES: Final = 20_000  # in the result of `wait --all`; with more, it has each tree instead
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
-_POLL: Final = 0.1
 _RETRY: Final = 1.0
 
 WaitForSingle = Callable[[WaitRequest, bool], Awaitable[Artifact]]
@@ -245,7 +246,7 @@ class TreeVerbs:
         return any(trees.has_a_file() for trees in self._trees.delivered(kind))
 
     async def with_all(self, kind: str, singles: list[Artifact], deadline: float) -> list[Artifact]:
-        """Wait until the folders have all entries of the listed trees; return those, and then the singles."""
+        """Wait until the folders have all entries of the listed trees; return those and the singles."""
         known, folders = self._trees.known(kind), self._trees.delivered(kind)
         with trio.move_on_at(max(deadline, trio.current_time() + _MIN_SECONDS)) as scope:
             await known.current()
@@ -256,15 +257,22 @@ class TreeVerbs:
         if scope.cancelled_caught:
             waiting = sorted(folders, key=lambda trees: trees.is_settled(None))
             raise TimedOut(f"at the timeout, {waiting[0].obstacles.text()}")
-        found = [artifact for trees in folders for artifact in await self._listing(trees)]
+        entries = [entry for trees in folders for entry in await self._listing(trees)]
         paths = {single.path for single in singles}
-        found = [artifact for artifact in found if artifact.path not in paths] + singles
+        entries = sorted((entry for entry in entries if entry[1].path not in paths), key=itemgetter(0))
+        dated = [(self._modified_ns(single), single) for single in singles]
+        found = [artifact for _, artifact in merge(entries, dated, key=itemgetter(0))]  # the newest last
         for source in known.sources.values():
             if source.is_earlier and found:
                 found[-1].noted(warning=f"no living node has the last changes of {source.record.origin}")
         return found
 
-    async def _listing(self, trees: DeliveredTrees) -> list[Artifact]:
+    def _modified_ns(self, single: Artifact) -> int:
+        record = self._query.record(ArtifactKey(single.kind, single.origin, single.name))
+        return 0 if record is None else record.attrs.modified_ns
+
+    async def _listing(self, trees: DeliveredTrees) -> list[tuple[int, Artifact]]:
+        """Return the files that trees have put into a folder, each with its mtime."""
         sources = {source.index.lineage: source for source in self._trees.known(trees.kind).sources.values()}
         indexes = {
             lineage: artifact_of(self._query.artifact_view(source.record), None)
@@ -275,7 +283,7 @@ class TreeVerbs:
             # They are too many, or are our own originals.
             has_files = (index for index in indexes.values() if index.metadata.get("bytes"))
             shown = (index for index in has_files if trees.count or index.origin == self._query.name)
-            return [index._replace(path=str(trees.folder)) for index in shown]
+            return [(0, index._replace(path=str(trees.folder))) for index in shown]
 
         def artifact(row: Row) -> Artifact:
             root = "" if row.type == LINK else row.content
@@ -285,7 +293,7 @@ class TreeVerbs:
             )
 
         there = (row for row in rows if row.use != Use.AWAY and row.type != FOLDER and row.lineage in indexes)
-        return list(map(artifact, sorted(there, key=lambda row: row.modified_ns)))
+        return [(row.modified_ns, artifact(row)) for row in there]
 
     # --- earlier versions -------------------------------------------------------------------------
 
