@@ -25,6 +25,7 @@ from ringgossip.trees.rules.tree import Tree
 from ringgossip.trees.sending.rounds import Restoring
 
 _KEPT_SECONDS: Final = 24 * 3600  # for a file that `wait` has handed out
+_MAX_SEARCHED: Final = 100  # versions of a tree, for `versions`
 _TIDY_INTERVAL: Final = 3600
 
 
@@ -153,9 +154,6 @@ class TreeFiles:
                 with suppress(FileNotFoundError):
                     if folder.stat().st_mtime < now - _KEPT_SECONDS:
                         remove_all(folder)
-
-
-_MAX_SEARCHED: Final = 100  # versions of a tree
 
 
 def _read(pack: Path, entry: Entry) -> bytes:

@@ -15,11 +15,12 @@ from ringgossip.storage.files.disk import read_bytes
 from ringgossip.trees.rules.format import SMALL_BYTES, content_root
 from ringgossip.trees.rules.verdicts import Found, Row
 
+ANY_SIZE: Final = -1  # for `found_at`: read the file whatever its size
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
 class Disk:
-    """One look at a folder. It remembers which subfolders exist, so make another one after a change."""
+    """Reads a folder, and caches which subfolders exist. Make a new one after a change."""
 
     def __init__(self, folder: Path) -> None:
         self._top = f"{folder}/"
@@ -77,6 +78,3 @@ class Disk:
             )
         with open_fd(self._top + path, _READ) as fd:
             return content_root(read_bytes(fd, found.st_size, 0))
-
-
-ANY_SIZE: Final = -1

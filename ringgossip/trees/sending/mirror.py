@@ -78,9 +78,9 @@ class TreeMirror:
         self._failures = 0
         self._hurried_at = -math.inf
         self._limits = Limits()
-        self._looked_at = -math.inf  # when the last round of the loop began that has ended
+        self._checked_at = -math.inf  # the start of the last completed `_step`
         self._loss_check_at = -math.inf
-        self._listed: dict[str, Record] = {}  # our singles, as of the last round of the loop
+        self._listed: dict[str, Record] = {}  # our singles, as of the last step
         self._wake = trio.Event()
         self._turn = trio.Lock()  # for making a version, or ending parts
         self.on_left_behind: Callable[[], None] = lambda: None  # called when such entries were found
@@ -133,12 +133,12 @@ class TreeMirror:
             ledger.set_fact("folder", folder)
             ledger.set_fact("roots", [root])
 
-    async def _load(self, patience: float = LONGEST_WAIT) -> None:
+    async def _load(self, timeout: float = LONGEST_WAIT) -> None:
         """Go on from our listed tree. If that is lost, begin a new lineage, which deletes nothing."""
         state = self._state
         state.record, state.index, state.tree = None, Index(secrets.randbelow(2**63 - 1) + 1), Tree()
         state.is_loaded = True
-        give_up_at = trio.current_time() + patience
+        give_up_at = trio.current_time() + timeout
         while (record := self._listed_index()) is not None:
             state.record = record
             try:
@@ -148,7 +148,7 @@ class TreeMirror:
                     await trio.sleep(_DEAD_POLL)
                     continue
                 state.is_loaded = False
-                if not patience:
+                if not timeout:
                     return
                 log.warning("%s is published anew: %s", self.share.folder, error)
                 await self._forget_states()
@@ -214,7 +214,7 @@ class TreeMirror:
     # --- the loop ---------------------------------------------------------------------------------
 
     async def _step(self) -> float:
-        """Do what is due; return when to look again."""
+        """Do what is due; return the time of the next step."""
         self._wake = trio.Event()
         began = trio.current_time()
         state, changes = self._state, self.sorting.changes
@@ -230,12 +230,12 @@ class TreeMirror:
         if began >= self._loss_check_at:
             self._loss_check_at = began + _LOSS_INTERVAL
             if not state.is_loaded:
-                await self._load(patience=0)  # Its holder may be back.
+                await self._load(timeout=0)  # Its holder may be back.
             await self._pack_lost_again()
         if began >= self._retry_at and self.watching.error is None:
             await self._publish_if_due(began)
         state.restored_to_end = self._own.end(state.restored_to_end)
-        self._looked_at = began
+        self._checked_at = began
         is_tidy = not state.is_loaded or state.must_publish or self._own.end_dead(state.index)
         if changes:
             due_at = min(changes.quiet_at, changes.overdue_at(self._hurried_at))
@@ -379,8 +379,8 @@ class TreeMirror:
         self._retry_at = -math.inf
         self._wake.set()
         changes = self.sorting.changes
-        while self.watching.error is None and (self._looked_at < began or changes.since <= began):
-            if self._failure and self._looked_at >= began:
+        while self.watching.error is None and (self._checked_at < began or changes.since <= began):
+            if self._failure and self._checked_at >= began:
                 return f"its folder: {self._failure}"
             if changes:
                 report(

@@ -28,6 +28,8 @@ from ringgossip.trees.rules.format import SMALL_BYTES
 from ringgossip.trees.rules.singles import MAX_COMPANIONS, MAX_LOGS, Limits, limits_of, single_by_name
 from ringgossip.trees.sending.singles import Singles
 
+_OF_SQLITE = (*DATABASES, *JOURNAL_SUFFIXES)
+
 
 class Sorting:
     """What is known of one mirror's folder, beyond its ledger. It does no I/O."""
@@ -99,9 +101,6 @@ class Sorting:
     def send_singly(self, path: str, state: bytes) -> None:
         self.changes.set_aside(path, state)
         self.singles.add(path, is_link=is_link(state))
-
-
-_OF_SQLITE = (*DATABASES, *JOURNAL_SUFFIXES)
 
 
 def _is_marker(record: Record | None) -> bool:
