@@ -199,6 +199,24 @@ async def test_retention_ends_only_the_files_that_it_matches(start, a, b):
     await has_files(b, {"long/b": b"\0long/b"})
 
 
+@on(a=AUTHOR, b=READER | {"keep": [DATA | {"newest": 2}]})
+async def test_keep_withholds_no_small_file(start, a, b):
+    fill(a)
+    await are_equal(a, b)
+    await trio.sleep(700)
+    write(a, "class-1/1.jpg", b"\0changed")
+    await are_equal(a, b)
+
+
+@pair
+async def test_too_many_files_are_refused(start, a, b):
+    with mock.patch("ringgossip.trees.sending.mirror.MAX_ENTRIES", 30):
+        fill(a)
+        with pytest.raises(OperationFailed, match="small files: split it"):
+            await b.peer.wait_for_all("dataset")
+    assert not listed(b) and "not_published" in problems(a)
+
+
 # --- deletions ------------------------------------------------------------------------------------
 
 

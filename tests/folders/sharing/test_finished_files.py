@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 import trio
 
+from ringgossip._base.tree_names import is_tree_part
 from tests.helpers.mirrors.mirror_run import Run, on_peers, write
 from tests.helpers.virtual import virtual_time
 
@@ -22,9 +23,8 @@ def delivered(run: Run, name: str) -> bytes | None:
     return path.read_bytes() if path.exists() else None
 
 
-def copies(run: Run, of_size: int | None = None) -> list[str]:
-    paths = (path for folder in ("snapshots", "published") for path in (run.a.data / folder).iterdir())
-    return [path.name for path in paths if of_size in (None, path.stat().st_size)]
+def copies(run: Run) -> list[str]:
+    return [path.name for folder in ("snapshots", "published") for path in (run.a.data / folder).iterdir()]
 
 
 async def keep_a_file_open(run: Run) -> None:
@@ -36,7 +36,11 @@ async def keep_a_file_open(run: Run) -> None:
         await trio.sleep(150)
         assert (delivered(run, "part-0.bin"), delivered(run, "part-1.bin")) == (whole, other)
     await trio.sleep(15)
-    assert delivered(run, "part-0.bin") == later and not copies(run, of_size=len(later))
+    assert delivered(run, "part-0.bin") == later
+    parts = [
+        record for record in run.a.peer._engine.core.query.listed("dataset") if is_tree_part(record.name)
+    ]
+    assert len(copies(run)) == len(parts)  # none in a share
 
 
 test_open_file_waits_for_its_writer_and_delays_no_other = shared(keep_a_file_open)
